@@ -65,8 +65,8 @@ def checkout(revision: str) -> Path:
 def read_usage() -> ratios.Usage:
     """CPU time of all descendants of this process, and of the machine. This process itself is not counted.
 
-    A parent's figure includes the children that it has waited for. Children are read first, so a process that ends during
-    the reading may count twice, but is never missed.
+    A parent's figure includes the children that it has waited for. Children are read first, so a process that ends
+    during the reading may count twice, but is never missed.
     """
     at_s, parents, used = time.monotonic(), {}, {}
     for pid in sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True):

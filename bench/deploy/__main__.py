@@ -1,5 +1,5 @@
-"""`python -m bench.deploy`: each result beside its bar; the last line is one JSON object. The exit code is 1 if a request
-failed or a promise broke."""
+"""`python -m bench.deploy`: each result beside its bar; the last line is one JSON object. The exit code is 1 if a
+request failed or a promise broke."""
 
 from __future__ import annotations
 

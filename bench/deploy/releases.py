@@ -151,7 +151,7 @@ class Site:
             await asyncio.sleep(0.1)
 
     async def reading(self) -> haproxy.BackendState:
-        """Returns HAProxy's process and servers; no servers while it does not answer."""
+        """Returns HAProxy's process and servers; no servers while it does not respond."""
         try:
             return await haproxy.read(self._socket, "web")
         except haproxy.HAProxyError:

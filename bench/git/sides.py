@@ -179,7 +179,7 @@ async def ours(system: System) -> AsyncIterator[Sixfold]:
 
 
 class Signals:
-    """Receives a line from each build that begins, so that the measurement does not depend on what a server says."""
+    """Receives a line from each build that starts, so that the measurement does not depend on what a server says."""
 
     def __init__(self) -> None:
         self.port = 0

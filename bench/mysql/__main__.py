@@ -1,5 +1,5 @@
-"""`python -m bench.mysql`: each result beside its bar; the last line is one JSON object. The exit code is 1 if a promise
-broke."""
+"""`python -m bench.mysql`: each result beside its bar; the last line is one JSON object. The exit code is 1 if a
+promise broke."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class Clients:
         self._login, self._rng = login, rng
         self._numbers = itertools.count()
         self._commits = queue.SimpleQueue[tuple[float, float]]()
-        """When each acknowledged transfer began and ended."""
+        """When each acknowledged transfer started and ended."""
         self._stopping = threading.Event()
 
     @contextlib.contextmanager
@@ -73,7 +73,7 @@ class Clients:
             thread.result()
 
     def next_commit(self, after_s: float) -> float:
-        """Waits for a transfer that began after `after_s`. Returns when it was acknowledged. Raises SideError."""
+        """Waits for a transfer that started after `after_s`. Returns when it was acknowledged. Raises SideError."""
         with contextlib.suppress(queue.Empty):
             while True:
                 started_at_s, ended_s = self._commits.get(timeout=WAIT_S)
@@ -174,7 +174,7 @@ async def _tables(database: Database) -> list[Tables]:
 
 
 async def measure(database: Database, kills: int, seed: int) -> dict[str, float]:
-    """Runs `kills` rounds. Each begins when the database has a primary and a replica again."""
+    """Runs `kills` rounds. Each starts when the database has a primary and a replica again."""
     rng, pauses_s = random.Random(seed), defaultdict[Sequence[str], list[float]](list)
     clients = Clients(database.login, random.Random(seed))
     plan = [victims for _ in range(0, kills, len(ROUNDS)) for victims in rng.sample(ROUNDS, len(ROUNDS))]

@@ -1,6 +1,6 @@
 """Running one process of one side, and judging what it did: the same judge for ours and for every peer.
 
-A side prints one JSON line once it has handled its last record. Only then the judge begins to ask the broker for the
+A side prints one JSON line once it has handled its last record. Only then the judge starts to ask the broker for the
 group's committed offsets, so nobody else uses the processor while a side works. The time of a run ends when the last
 record was handled and committed, whichever came later.
 """

@@ -2,8 +2,8 @@
 
 Times are of the machine's monotonic clock, which all its processes share.
 
-Where other machines share the processor, the same work takes it up to three times as long a minute later. So a small piece
-of work that never changes is done now and then between the records: CPU time is told in its measure, too.
+Where other machines share the processor, the same work takes it up to three times as long a minute later. So a small
+piece of work that never changes is done now and then between the records: CPU time is told in its measure, too.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class OrderedTally(Tally):
         self._last: dict[str, int] = {}
 
     def begin(self, key: str, number: int) -> None:
-        """A handler begins with a record of `key`."""
+        """A handler starts with a record of `key`."""
         if key in self._running or self._last.get(key, -1) >= number:
             self.violations += 1
         self._running.add(key)

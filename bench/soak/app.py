@@ -1,6 +1,7 @@
 """Twenty functions over three topics, in the version of their event types that SOAK_VERSIONS names.
 
-A handler writes a line to SOAK_CALLS when it is called and when it returns: function, event, attempt, and `begun` or `done`.
+A handler writes a line to SOAK_CALLS when it is called and when it returns: function, event, attempt, and `begun` or
+`done`.
 """
 
 from __future__ import annotations

@@ -69,8 +69,8 @@ async def appends(lab: Lab, broker: int | None) -> Outcome:
 async def warm(lab: Lab, broker: int) -> None:
     """Have a broker that was started for this run compile what appends need, until they get no cheaper by it.
 
-    Java's machine interprets what is new to it: an append costs a broker of a minute's age seven times what it costs one that
-    has served for some minutes, as those of production have.
+    Java's machine interprets what is new to it: an append costs a broker of a minute's age seven times what it costs
+    one that has served for some minutes, as those of production have.
     """
     before = dict.fromkeys(WARM_CLIENTS, math.inf)
     for turn in range(WARM_TURNS_MAX):
@@ -110,7 +110,8 @@ def parse_side(figure: str) -> str:
 def _temporary_volume(lab: Lab, broker: int | None, label: str) -> contextlib.AbstractAsyncContextManager[Volume]:
     """A volume of one turn, its topics as in production.
 
-    With little redo kept a broker closes small segments one after the other, and syncs each beside the nodes' own fsyncs.
+    With little redo kept a broker closes small segments one after the other, and syncs each beside the nodes' own
+    fsyncs.
     """
     return volume(lab.bus, lab.directory, volume_name(lab, label), broker=broker, redo_bytes=None)
 

@@ -1,6 +1,6 @@
-"""`python -m bench.volume.counted …`: `sixfold …`, with every fsync of the process counted, whoever calls it.
+"""`python -m bench.volume.counted …`: `sixfold …`, with every fsync of the process counted, anyone who calls it.
 
-What a node itself might count would not find an fsync that somebody adds beside it.
+What a node itself might count would not find an fsync that someone adds beside it.
 """
 
 from __future__ import annotations

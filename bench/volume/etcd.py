@@ -1,8 +1,9 @@
 """etcd: three members on loopback, each with a directory of its own and its default of an fsync before every response.
 
-Two clients load it through gRPC, on the leader, which is where a client is served soonest. `fastest` is h2load (nghttp2,
-in C) with the same Put again and again, which costs the processors next to nothing. `python` is what a program like ours
-has: grpc's asyncio client in one process. Neither is believed: the rate is that of the store's revision.
+Two clients load it through gRPC, on the leader, which is where a client is served soonest. `fastest` is h2load
+(nghttp2, in C) with the same Put again and again, which costs the processors next to nothing. `python` is what a
+program like ours has: grpc's asyncio client in one process. Neither is believed: the rate is that of the store's
+revision.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Does an append cost the same in a volume of 10 MB and in one of 2 GB?
 
-The large one is filled once, by appends of 4 MiB in pages of 4 KiB, which take far less time than small ones, and left alone
-until all nodes have all of it: catching up is no cost of an append. Then the two have turns: six copies start, a writer takes over, 128 clients append. The small volume is a new one each time, so
-that it is small; the large one is the same, with all its segments and its index.
+The large one is filled once, by appends of 4 MiB in pages of 4 KiB, which take far less time than small ones, and left
+alone until all nodes have all of it: catching up is no cost of an append. Then the two have turns: six copies start, a
+writer takes over, 128 clients append. The small volume is a new one each time, so that it is small; the large one is
+the same, with all its segments and its index.
 """
 
 from __future__ import annotations

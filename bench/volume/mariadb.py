@@ -1,8 +1,8 @@
 """MariaDB: one server, one node, every insert its own transaction that is fsynced before its response (the default).
 
-Two clients load it through a Unix socket. `fastest` is MariaDB's own mariadb-slap, in C. `python` is what a program like
-ours has: asyncmy with a connection for each coroutine in one process. The rate is that of the table's highest key that
-is committed, at the server's own clock.
+Two clients load it through a Unix socket. `fastest` is MariaDB's own mariadb-slap, in C. `python` is what a program
+like ours has: asyncmy with a connection for each coroutine in one process. The rate is that of the table's highest key
+that is committed, at the server's own clock.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ SETTINGS = (
     "--innodb-buffer-pool-size=1G",
     "--max-connections=1200",
 )
-"""The first is the default, said so that nobody need look it up. A pool of threads is worth twice the inserts of a thread
-for each connection; with a log of 96 MB, the default, checkpoints get into the way."""
+"""The first is the default, said so that nobody need look it up. A pool of threads is worth twice the inserts of a
+thread for each connection; with a log of 96 MB, the default, checkpoints get into the way."""
 TABLE = "CREATE TABLE records (id BIGINT AUTO_INCREMENT PRIMARY KEY, body VARBINARY(300) NOT NULL) ENGINE=InnoDB"
 INSERT = f"INSERT INTO records (body) VALUES ('{RECORD.decode()}')"
 DATABASE = "bench"

@@ -1,6 +1,6 @@
 """From `replace` until a volume of a gigabyte has its new node in quorum and the old one is out, with appends going on.
 
-The new node begins with nothing and is filled by the other ones; its process is started at once, as a supervisor would.
+The new node starts with nothing and is filled by the other ones; its process is started at once, as a supervisor would.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RESULTS = ("replace_1gb_s",)
 GIGABYTE = 1_000_000_000
 OLD = "a2"
 PER_S = 500
-"""Appends of 300 bytes that go on all the time."""
+"""Appends of 300 bytes that continue all the time."""
 WAIT_S = 300.0
 """At 4 MB/s a gigabyte takes so long; what is slower is an error, so that the other results are kept."""
 PART_S = 1.0

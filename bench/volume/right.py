@@ -26,7 +26,7 @@ from sixfold_functions.volume.storage.node import StorageNode
 RESULTS = ("restore_right_seconds",)
 SECONDS = 600
 BEFORE = 30
-"""Seconds that a life begins before those that are looked at, so that each of them is promised."""
+"""Seconds that a life starts before those that are looked at, so that each of them is promised."""
 
 
 DAY_MS = 24 * 3_600_000

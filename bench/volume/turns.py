@@ -9,7 +9,7 @@ from bench.runtime.sides import SideError
 from sixfold_functions.debian import PackageError
 
 FAILED = "failed"
-"""Begins the reason for a result that ought to be there."""
+"""Starts the reason for a result that ought to be there."""
 
 Figures = Mapping[str, float]
 Turn = Callable[[], Awaitable[Figures]]
@@ -20,7 +20,7 @@ async def run_rounds(
 ) -> tuple[dict[str, list[float]], dict[str, str]]:
     """Each side's turn once a round: every figure's values in the order of the rounds, and why a side has none.
 
-    A side that fails, or is not to be had on this machine, is not asked again; the others go on.
+    A side that fails, or is not to be had on this machine, is not asked again; the others continue.
     """
     values: dict[str, list[float]] = {}
     missing: dict[str, str] = {}

@@ -1,7 +1,7 @@
 """CloudEvents 1.0 in Kafka records.
 
-In the binary mode, attributes are `ce_*` headers, and the value has the event's fields as Avro, JSON or Protobuf. In the
-structured mode, the value is a JSON object with the attributes, and the fields are in `data`; the same headers are
+In the binary mode, attributes are `ce_*` headers, and the value has the event's fields as Avro, JSON or Protobuf. In
+the structured mode, the value is a JSON object with the attributes, and the fields are in `data`; the same headers are
 written, too, as the specification allows. Source: CloudEvents Kafka Protocol Binding 1.0.2, sections 3.2 and 3.3.
 `traceparent` keeps its W3C header name, because tracing libraries look for it.
 """
@@ -75,9 +75,9 @@ class StructuredEvent(msgspec.Struct, kw_only=True, omit_defaults=True):
 def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: SchemaIdPrefix | None = None) -> Message:
     """Encodes `event` with `attributes` as a record.
 
-    `schema_prefix` contains the schema id from a registry server. Without `schema_prefix`, an Avro record gets the schema's fingerprint
-    instead, and other formats get no schema id. Raises EventDataError if a field's value does not have its declared
-    type.
+    `schema_prefix` contains the schema id from a registry server. Without `schema_prefix`, an Avro record gets the
+    schema's fingerprint instead, and other formats get no schema id. Raises EventDataError if a field's value does not
+    have its declared type.
     """
     declaration = event.__event__
     headers = to_headers(attributes, declaration.format)

@@ -34,7 +34,7 @@ class Incompatibility(NamedTuple):
     path: str
     """For example `items[].price`; empty for the whole record."""
     text: str
-    """The rest of a sentence that begins with `path`."""
+    """The rest of a sentence that starts with `path`."""
 
     def __str__(self) -> str:
         return f"{self.path or 'the record'} {self.text}"

@@ -113,9 +113,10 @@ class Event(msgspec.Struct, metaclass=EventMeta):
     Here, type and topic are `order.placed`, and the version is 1. They can be changed with `topic=`, `type=`,
     `version=` and `compatibility=`. `format="json"` writes JSON instead of Avro, and
     `format=orders_pb2.OrderPlaced` this Protobuf message. `rename="camel"` gives the fields other names in records:
-    `orderId` for `order_id`; `msgspec.field(name="orderId")` does so for one field. Fields can be str, int, float, bool,
-    bytes, datetime, Enum, Literal, Optional, list, dict with str keys, and msgspec Structs of these. Values of an Enum or Literal must be text. If an Enum's
-    `_missing_` returns a member, it is used for symbols that later versions add; otherwise, decoding them fails.
+    `orderId` for `order_id`; `msgspec.field(name="orderId")` does so for one field. Fields can be str, int, float,
+    bool, bytes, datetime, Enum, Literal, Optional, list, dict with str keys, and msgspec Structs of these. Values of an
+    Enum or Literal must be text. If an Enum's `_missing_` returns a member, it is used for symbols that later versions
+    add; otherwise, decoding them fails.
     """
 
     __event__: ClassVar[Declaration]

@@ -2,8 +2,8 @@
 
 It is filled from event classes. If a record has an unknown schema id, frozen schemas are read
 (`schemas/<type>/v<version>.avsc` beside the module of a class or an enclosing package). So a reader knows all frozen
-versions without a server. `add_schema` adds schemas from a registry server or the bus, and `set_schema_prefix` sets how a registry
-server's ids are written.
+versions without a server. `add_schema` adds schemas from a registry server or the bus, and `set_schema_prefix` sets how
+a registry server's ids are written.
 
 A record is decoded by its own form, whatever format its event class writes:
 
@@ -129,7 +129,8 @@ class TypeRegistry:
     def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
         """Returns the schema id, assigned by a schema registry, that is written with events of the class `cls`.
 
-        Returns None if no id was set with the method `set_schema_prefix`. Avro events then carry the schema's fingerprint.
+        Returns None if no id was set with the method `set_schema_prefix`. Avro events then carry the schema's
+        fingerprint.
         """
         return self._schema_prefixes.get(cls)
 

@@ -1,7 +1,7 @@
 """Runs commands that others wrote (builds, deployment hooks) in a sandbox of bubblewrap (`bwrap`).
 
-In the sandbox, a command can access the directories that the caller names, and read the machine's tools. It cannot access
-other files of this user, or Unix sockets in the file system. It uses the machine's network, unless the caller
+In the sandbox, a command can access the directories that the caller names, and read the machine's tools. It cannot
+access other files of this user, or Unix sockets in the file system. It uses the machine's network, unless the caller
 cuts it off.
 
 Source: bubblewrap 0.12, bwrap(1).
@@ -50,7 +50,8 @@ def wrapper(
     paths `readable`, `writable` and `temporary`. `temporary` is also its /tmp. No path may contain a symbolic link.
 
     The command sees no other processes, and its child processes end with it. If `survives_parent` is true, it sees the
-    processes of the machine, and its children may keep running after it ends. `extra_options` has more options for `bwrap`.
+    processes of the machine, and its children may keep running after it ends. `extra_options` has more options for
+    `bwrap`.
     """
     # Never mount a path that a command can replace: with a symbolic link there, a later command could escape.
     if unavailable_reason():

@@ -191,8 +191,8 @@ class BatchContext(Sequence[Context]):
                     ctx[index].emit(OrderAccepted(order_id=order.order_id))
 
     Events emitted through `ctx[index]` get ids derived from that record, because a redelivered batch may contain other
-    records. Rows written through one record's context are visible to later records of the same partition number. Writes of
-    a failed record are dropped, and the later records that could see them are passed to the handler again.
+    records. Rows written through one record's context are visible to later records of the same partition number. Writes
+    of a failed record are dropped, and the later records that could see them are passed to the handler again.
     """
 
     def __init__(self, effects: BatchEffects) -> None:

@@ -3,8 +3,8 @@
 Format of a field, version 1:  `1 | length of the blob, 16 bits | blob | nonce 12 | AES-256-GCM of the value as JSON`.
 
 The blob is the data key, encrypted by KMS. KMS decrypts it for callers whose permissions allow the field's encryption
-context: event type, topic and declared labels. The field's name is authenticated, so a value cannot be moved to another field.
-One data key is used for many events, within the limits of the KMS client's cache.
+context: event type, topic and declared labels. The field's name is authenticated, so a value cannot be moved to another
+field. One data key is used for many events, within the limits of the KMS client's cache.
 
 Without permission, reading fails with `FieldUnreadableError`, as in Confluent's client-side field encryption. A
 function can instead keep the field encrypted (`on_decrypt_error="keep"`).

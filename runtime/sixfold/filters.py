@@ -40,7 +40,7 @@ from sixfold_events import DecodeError, Event, cloudevents, json_format
 # operator                                                    matches a field that
 # ==========================================================  =====================================================
 # ``"text"``, ``5``, ``true``, ``null``                       equals it; numbers by value, so 300 is 3.0e2
-# ``{"prefix": t}``, ``{"suffix": t}``                        is text that begins or ends with `t`
+# ``{"prefix": t}``, ``{"suffix": t}``                        is text that starts or ends with `t`
 # ``{"prefix": {"equals-ignore-case": t}}``                   the same, whatever the case (`suffix` too)
 # ``{"equals-ignore-case": t}``                               is `t`, whatever the case
 # ``{"wildcard": t}``                                         is text like `t`; ``*`` stands for any, ``\*`` for itself

@@ -80,8 +80,8 @@ def to_record(
 ) -> NewRecord:
     """Encodes `event` as a record, with `attributes` and the user's `headers` as record headers.
 
-    `topic` overrides the event type's topic. `schema_prefix` is a prefix with the schema's id in a schema registry; without it,
-    the schema's fingerprint is written. Raises UsageError if `headers` contain a reserved name.
+    `topic` overrides the event type's topic. `schema_prefix` is a prefix with the schema's id in a schema registry;
+    without it, the schema's fingerprint is written. Raises UsageError if `headers` contain a reserved name.
     """
     message = cloudevents.encode(event, attributes, schema_prefix)
     return NewRecord(

@@ -24,8 +24,8 @@ ALGORITHM = "AWS4-HMAC-SHA256"
 WINDOW_S = 300
 """Maximum age of a signature, and maximum lead of the caller's clock. AWS also uses five minutes."""
 PRESIGNED_S_MAX = 900
-"""Maximum age of a presigned URL. X-Amz-Expires is ignored, as by STS: Kubernetes clients write 60 s there and use a URL
-for 14 minutes. Source: aws-iam-authenticator, `token.go`."""
+"""Maximum age of a presigned URL. X-Amz-Expires is ignored, as by STS: Kubernetes clients write 60 s there and use a
+URL for 14 minutes. Source: aws-iam-authenticator, `token.go`."""
 _CREDENTIAL_PATTERN = re.compile(
     rf"{ALGORITHM} +Credential=([^/\s,]{{1,128}})/(\d{{8}})/([a-zA-Z0-9-]{{1,64}})/([a-zA-Z0-9-]{{1,64}})/aws4_request *, *"
     r"SignedHeaders=([a-z0-9;._-]{1,4096}) *, *",
@@ -209,7 +209,8 @@ def verify(
 ) -> None:
     """Verifies the signature of a request. Raises SignatureError if it does not match.
 
-    `signed` is the parsed Authorization header. `signing_input` is the result of the function `examine`, which runs first.
+    `signed` is the parsed Authorization header. `signing_input` is the result of the function `examine`, which runs
+    first.
     """
     stated = signing_input.values.get("x-amz-content-sha256", body_sha256)
     if not hmac.compare_digest(stated.encode(), body_sha256.encode()):

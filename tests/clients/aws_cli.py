@@ -16,7 +16,7 @@ from sixfold import credentials
 
 
 def extract_session(page: Page) -> str:
-    """The blocks of a page that begin with `aws`."""
+    """The blocks of a page that start with `aws`."""
     return "".join(block.text for block in page.blocks if block.text.startswith("aws "))
 
 

@@ -1,8 +1,8 @@
 """`POST /moto-api/reset` for a system under test: deletes all keys, users, roles and policies at once.
 
-moto's tests call it before each test. Path and meaning are those of moto's server (moto's documentation, "Server Mode").
-It is a capability of its own, which `test_moto.py` installs for one system by an entry point. Never import it in a test:
-it adds an operation to KMS.
+moto's tests call it before each test. Path and meaning are those of moto's server (moto's documentation, "Server
+Mode"). It is a capability of its own, which `test_moto.py` installs for one system by an entry point. Never import it
+in a test: it adds an operation to KMS.
 """
 
 from __future__ import annotations

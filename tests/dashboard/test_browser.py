@@ -1,4 +1,4 @@
-"""The dashboard of a whole system in a real Chromium. The tests share both, and go on from each other's state.
+"""The dashboard of a whole system in a real Chromium. The tests share both, and continue from each other's state.
 
 `make screenshots` keeps the pictures that they take for the documentation.
 """

@@ -58,7 +58,7 @@ class Crew:
         self._waits_s: dict[str, float] = {}
         self._task: asyncio.Task[None] | None = None
         self._starting = asyncio.Lock()
-        """No process is begun while another one is ended: it would not be found."""
+        """No process is started while another one is ended: it would not be found."""
         self.ended: list[ProcessExit] = []
 
     def command(self, name: str) -> list[str]:

@@ -1,7 +1,8 @@
 """The requests and replies of a volume's clients, and the check that the log can explain them.
 
-Each event is one line of JSON, written with one `write` to a file that is opened for appending. So several processes can
-share the file, and a killed process cuts no line. Times are from the machine's monotonic clock, which all processes share.
+Each event is one line of JSON, written with one `write` to a file that is opened for appending. So several processes
+can share the file, and a killed process cuts no line. Times are from the machine's monotonic clock, which all processes
+share.
 """
 
 from __future__ import annotations
@@ -125,7 +126,7 @@ def _missing(operation: Operation, lsn: int, expected: Sequence[str], records: S
 
 
 def _out_of_order(history: Sequence[Operation]) -> Iterator[str]:
-    """Finds appends whose LSN is lower than one that a client had seen before the append began."""
+    """Finds appends whose LSN is lower than one that a client had seen before the append started."""
     ended = [
         (
             operation.completed.at_ns,

@@ -1,7 +1,7 @@
 """What is to happen to a volume, drawn from a seed: rounds, each of which strikes nodes, and at the same time something else.
 
-Once a round is over all is repaired, and the next one starts when a client had a reply: a volume that does not come back
-is noticed at once, and each fault meets a volume at work.
+Once a round is over all is repaired, and the next one starts when a client had a reply: a volume that does not come
+back is noticed at once, and each fault meets a volume at work.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ class Options:
     bus: str
     seed: int
     minutes: float
-    """No round of faults begins after that."""
+    """No round of faults starts after that."""
     rounds: int
     """There are no more than these."""
     directory: Path
@@ -149,7 +149,7 @@ async def run(options: Options, clock: clocks.Clock, log: Callable[[str], None])
 async def _rounds(
     options: Options, injector: nemesis.Nemesis, progress: Progress, clock: clocks.Clock, log: Callable[[str], None]
 ) -> int:
-    """Strike again and again; between two rounds there is an answer. How many there were."""
+    """Strike again and again; between two rounds there is a response. How many there were."""
     started_at_s = clock.monotonic()
     for number, episodes in enumerate(plan.rounds(options.seed, options.bus), 1):
         past_s, counts = clock.monotonic() - started_at_s, progress.counts

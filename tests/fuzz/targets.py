@@ -117,7 +117,7 @@ def request(data: bytes) -> None:
 
 
 def note(data: bytes) -> None:
-    """Signed notes, checkpoints, verifier keys and proofs of the audit trail, as files that somebody hands over."""
+    """Signed notes, checkpoints, verifier keys and proofs of the audit trail, as files that someone hands over."""
     text = decode_text(data)
     for parse in (
         checkpoints.split_checkpoints,

@@ -179,7 +179,7 @@ class Stack:
 
     @contextlib.contextmanager
     def cut_off(self, zone: str) -> Iterator[None]:
-        """The zone's processes go on, but no packet reaches or leaves them, and nobody is told."""
+        """The zone's processes continue, but no packet reaches or leaves them, and nobody is told."""
         services = [name for name, service in SERVICES.items() if service["labels"]["sixfold.zone"] == zone]
         pids = [self._container(name).attrs["State"]["Pid"] for name in services]
         try:
@@ -295,7 +295,7 @@ sixfold git create web && sixfold git setup . --remote web && git push --quiet s
 
 
 async def test_a_pushed_build_runs_in_a_sandbox_where_no_secret_is(stack: Stack) -> None:
-    """In a container of its own, with bubblewrap in it. After the test above, it shows that the home zone goes on."""
+    """In a container of its own, with bubblewrap in it. After the test above, it shows that the home zone continues."""
     probe = "from sixfold_functions import sandbox; print(sandbox.unavailable_reason())"
     assert stack.run("builds", "python3", "-c", probe).strip() == ""
     assert not stack.run("builds", "sh", "-c", "ls /data/credentials /data/kms /data/zones/* 2>/dev/null; true")

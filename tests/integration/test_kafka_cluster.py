@@ -31,7 +31,7 @@ from sixfold_events.type_registry import TypeRegistry
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.timeout(300)]
 PARTITIONS = 4
 MOVED_S = 60.0
-"""How soon everything goes on after a broker went: its session (4 s), elections, and a busy machine."""
+"""How soon everything continues after a broker went: its session (4 s), elections, and a busy machine."""
 
 
 class Cluster(NamedTuple):
@@ -77,7 +77,7 @@ async def test_a_consumer_reads_from_the_replica_in_its_zone(
 async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a_while(
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A broker that was cut off reports that too, until it has caught up. Later the consumer begins again."""
+    """A broker that was cut off reports that too, until it has caught up. Later the consumer starts again."""
     monkeypatch.setattr(offsets, "LOST_AFTER_S", math.inf)
     is_lost = mock.create_autospec(
         offsets.LogTruncationDetector.is_lost, side_effect=offsets.LogTruncationDetector.is_lost

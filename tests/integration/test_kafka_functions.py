@@ -299,7 +299,7 @@ async def count_seats(event: SeatBooked, ctx: Context) -> None:
 
 
 async def test_a_harness_on_kafka_sees_only_what_its_own_test_did(kafka: Bus) -> None:
-    """Each run begins with empty topics and tables, and leaves none behind."""
+    """Each run starts with empty topics and tables, and leaves none behind."""
     for _ in range(2):
         async with Harness(count_seats, bus=kafka.url) as harness:
             await harness.publish(*(SeatBooked(flight=flight) for flight in "aba"))

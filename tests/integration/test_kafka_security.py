@@ -283,7 +283,7 @@ async def make_topics(broker: secured.SecuredBroker, partitions: int = 1) -> Non
 
 
 async def publish_request(broker: secured.SecuredBroker, name: str, value: bytes | None = None) -> None:
-    """Publish as somebody who may; `value` in place of the event's."""
+    """Publish as someone who may; `value` in place of the event's."""
     record = create_record(Requested(name=name), source="/test", clock=waiting.CLOCK)
     async with AIOKafkaProducer(**broker.admin) as producer:
         await producer.send_and_wait(record.topic, value or record.value, record.key, headers=list(record.headers))

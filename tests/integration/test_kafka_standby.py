@@ -76,7 +76,7 @@ class TwoMembers:
             yield consumer
 
     async def wait_for_next_poll(self) -> None:
-        """Return once a standby has begun and ended a look."""
+        """Return once a standby has started and ended a look."""
         polls = self.clock.polls
         await waiting.eventually(lambda: self.clock.polls >= polls + 2, "it has looked again")
 
@@ -155,7 +155,7 @@ async def test_a_standby_is_never_behind_what_its_partition_reflects(
 async def test_a_takeover_finishes_a_standby_copy(
     two: TwoMembers, monkeypatch: pytest.MonkeyPatch, *, hours: int
 ) -> None:
-    """Unless it began so long ago that compaction may have taken a tombstone of what it read first."""
+    """Unless it started so long ago that compaction may have taken a tombstone of what it read first."""
     monkeypatch.setattr(restore, "STANDBY_PAUSE_FACTOR", 1e9)  # it rests forever after its first batch
     read = restore.Restorer.read
 

@@ -125,7 +125,7 @@ async def test_a_pushed_function_replaces_the_last_version_and_a_broken_one_is_t
         return await sixfold(tree, "pipeline", "show", "greeter", "--commit", commit, "--follow", code=code)
 
     async def greet(name: str, expected: str) -> None:
-        """Publishes a guest. The deployed version must answer `expected`, and no other version may answer."""
+        """Publishes a guest. The deployed version must answer `expected`, and no other version may respond."""
         await sixfold(tree, *types, "publish", "guest.arrived", "--data", json.dumps({"name": name}))
         greeted.add(expected)
         out = await run_command(tree, *types, "tail", "guest.greeted", "--follow", "--count", str(len(greeted)))

@@ -35,7 +35,7 @@ PAGES = [
     )
 ]
 RUNNING = {"sixfold run app.py": "ready", "sixfold up": "Next"}
-"""Commands that run until they are stopped, and what they print when the reader goes on in another terminal."""
+"""Commands that run until they are stopped, and what they print when the reader continues in another terminal."""
 GATEWAY = "http://127.0.0.1:6480"
 EXPECTED_OUTPUT = (
     '{"customer":"ada"}',
@@ -56,7 +56,7 @@ EXPECTED_OUTPUT = (
 
 
 class Reader:
-    """Somebody with a clone, and with `sixfold` on the path."""
+    """Someone with a clone, and with `sixfold` on the path."""
 
     def __init__(self, directory: Path) -> None:
         self.clone = directory / "clone"

@@ -29,7 +29,7 @@ esac
 def run_ci(directory: Path, **variables: str) -> tuple[int, list[str]]:
     """The exit code of `.ci/run` with every tool of it replaced, and the calls that it made.
 
-    The tool whose call begins with `FAILS` prints `SAYS` and fails.
+    The tool whose call starts with `FAILS` prints `SAYS` and fails.
     """
     tools, clone = directory / "bin", directory / "clone"
     project_tools = ("tests/kafka/containers", "tests/kafka/local", ".venv/bin/python", ".venv/bin/uv")

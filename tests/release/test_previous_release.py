@@ -143,6 +143,6 @@ async def test_the_previous_release_and_this_one_take_over_each_others_work(mach
 
 
 def _reads(machine: Machine) -> int:
-    with contextlib.suppress(AssertionError):  # on a busy machine no copy may answer in time
+    with contextlib.suppress(AssertionError):  # on a busy machine no copy may respond in time
         return len(machine("volume", "read", "--from", "1", "--count", "100")[0]["records"])
     return 0

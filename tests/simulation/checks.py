@@ -27,7 +27,7 @@ class Checker:
         self.durable_lsn = 0
         """The highest LSN that any writer has known to be durable."""
         self._epoch_starts: dict[int, int] = {}
-        """Where each epoch began that was established."""
+        """Where each epoch started that was established."""
         self._committed: dict[int, bytes] = {}
         """Records that a node knew to be durable."""
         self.batches: dict[int, VolumeRedoBatch] = {}

@@ -20,8 +20,8 @@ LARGE_GAP_RECORDS = 8
 """Records that a node asks of several peers at once: of the 40 that a writer may be ahead."""
 TIMING = GossipTiming(delay_s=0.3, retry_s=0.3, retry_s_max=2.0, large_gap_records=LARGE_GAP_RECORDS)
 LEVEL_S = 60
-"""Virtual seconds within which nodes that are not level without a writer must get further: one may have a single peer that
-can help it, as the others know of a recovery."""
+"""Virtual seconds within which nodes that are not level without a writer must get further: one may have a single peer
+that can help it, as the others know of a recovery."""
 PARTS = 12
 """Of what is asked of several peers at once, at most."""
 REQUESTS_MAX = 6

@@ -341,7 +341,7 @@ class Simulation:
         """All nodes and replicas of the last writer's volume have everything. Raises ViolationError."""
         for _ in range(HEALING):
             if last.membership.change is None:
-                self.world.burnt.clear()  # a writer that was followed had begun a replacement that nobody heard of
+                self.world.burnt.clear()  # a writer that was followed had started a replacement that nobody heard of
             self.world.start_all()
             self._stabilize("the last writer")
             self.checker.check(self.writers[-4:])  # which reads, and may find a flipped bit

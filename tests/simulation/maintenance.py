@@ -148,7 +148,7 @@ class Rotation:
         except StopIteration:
             self._world.hits["segment rewritten"] += 1
             self._running[node] = storage_node, None
-        except (disk.LogDamagedError, DiskFullError):  # it stays as it is, until somebody reads it
+        except (disk.LogDamagedError, DiskFullError):  # it stays as it is, until someone reads it
             self._running[node] = storage_node, None
         except disk.LogError as error:
             self._world.broken(node, error)

@@ -60,7 +60,7 @@ STOPPED = (
     disk.LogDamagedError,
     object_format.ObjectDamagedError,
 )
-"""What a part of a volume raises that cannot go on."""
+"""What a part of a volume raises that cannot continue."""
 
 
 class ViolationError(Exception):
@@ -76,11 +76,11 @@ APPENDS = 1_000
 """A life takes so much virtual time and so many appends at least."""
 ACKNOWLEDGED = 200
 STEPS_MAX = 1_250
-"""It goes on until so many records are acknowledged, or that many steps are done: faults may leave no quorum for long."""
+"""It continues until so many records are acknowledged, or that many steps are done: faults may leave no quorum for long."""
 TRIMMED_TAKE = 2
 """So many times as long is the life of a trimmed log, whose nodes let go of a segment once all of it was given up."""
 
 
 def is_short(steps: float, seconds: float, appends: float, acknowledged: float) -> bool:
-    """Whether a life that took so much is to go on."""
+    """Whether a life that took so much is to continue."""
     return seconds < SECONDS or appends < APPENDS or (acknowledged < ACKNOWLEDGED and steps < STEPS_MAX)

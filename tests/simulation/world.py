@@ -92,7 +92,7 @@ class World:
         self.on_node_started: Callable[[StorageNode], None] = lambda node: None
         self.on_node_opening: Callable[[StorageNode], None] = lambda node: None
         self.on_writer_created: Callable[[Writer], None] = lambda writer: None
-        """Called with each that begins to live: a test may cripple it."""
+        """Called with each that starts to live: a test may cripple it."""
         self.payloads: Callable[[Writer, int], list[bytes]] = default_payloads
         """What a writer's next records are."""
         self.hits: Counter[str] = Counter()

@@ -137,7 +137,7 @@ class Writer:
         self._notify(recipients)
 
     def replace(self, node: str) -> bool:
-        """The first step. False where it cannot begin."""
+        """The first step. False where it cannot start."""
         reserved = [node_placement for membership in self.world.announced for node_placement in membership.placements]
         return self._change(lambda: self.membership.start_replacement(node, reserved))
 
@@ -199,7 +199,7 @@ class Writer:
             self._notify(reconfiguration.nodes_to_notify(self.membership))
 
     def establish(self) -> None:
-        """A write quorum has what the epoch begins with."""
+        """A write quorum has what the epoch starts with."""
         epoch_start = self.recovery.epoch_start
         assert epoch_start is not None
         self.sequencer.start(
@@ -298,8 +298,8 @@ def is_at_rest(world: World, writer: Writer) -> bool:
 def stabilize(world: World, writer: Writer, *, rounds: int = 60, resting: bool = False) -> None:
     """Everything is up and delivers until the writer has the volume and all nodes are level.
 
-    Once they rest nothing more is waited for if `resting`. Nodes reset their logs meanwhile: a write quorum may need one that
-    lacks what nobody keeps.
+    Once they rest nothing more is waited for if `resting`. Nodes reset their logs meanwhile: a write quorum may need
+    one that lacks what nobody keeps.
     """
     for _ in range(rounds):
         world.deliver_all()

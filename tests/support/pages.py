@@ -16,8 +16,8 @@ class Block(NamedTuple):
     """A fenced block of code."""
 
     kind: str
-    """`python`; `bash` for what a test types on a running system, in the order of the page; `sh` for what needs more than a
-    clone, so that a test only parses it."""
+    """`python`; `bash` for what a test types on a running system, in the order of the page; `sh` for what needs more
+    than a clone, so that a test only parses it."""
     text: str
 
     @property

@@ -57,7 +57,8 @@ def build_wheel(source: Path, directory: Path) -> Path:
 def install(wheel_path: Path, directory: Path) -> Path:
     """Installs a wheel into a new virtual environment. Returns its `sixfold`.
 
-    The dependencies are those of the tests. Their directory is no site directory there, so it does not lead to the source tree.
+    The dependencies are those of the tests. Their directory is no site directory there, so it does not lead to the
+    source tree.
     """
     packages = install_with(wheel_path, directory, [])
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))

@@ -2,7 +2,8 @@
 
 Its fastest honest settings: no log line per message (`logger=None`), no signature checks (`apply_types=False`),
 uvloop. Modes: `noop` commits before the handler (its default), `noop_ack` after it, `keyed` runs a handler for each
-partition side by side and commits after it, the one concurrent setting that keeps order. `json` takes plain JSON into a model.
+partition side by side and commits after it, the one concurrent setting that keeps order. `json` takes plain JSON into a
+model.
 """
 
 from __future__ import annotations

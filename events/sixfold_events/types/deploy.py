@@ -59,7 +59,7 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
     instances: list[str] = []
     events: list[str] = []
     down_max: int = 1_000_000
-    """No instance begins while this many of the phase are in progress or have failed."""
+    """No instance starts while this many of the phase are in progress or have failed."""
     failures_max: int = 0
     """The deployment fails if more instances than this have failed, in this phase and the earlier ones."""
     up_min: int = 0
@@ -170,7 +170,7 @@ class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
     rollback_id: str = ""
     """The deployment that rolls this one back; empty if there is none."""
     targets: dict[str, int] = msgspec.field(default_factory=dict)
-    """Number of instances by their status. Empty until the deployment has begun."""
+    """Number of instances by their status. Empty until the deployment has started."""
     blue_green: bool = False
     artifact: str = ""
     appspec: str = ""
@@ -247,7 +247,7 @@ class DeploymentPrepared(Event, topic="deploy.events", key="group_id"):
     deployment_id: str
     artifact: str = ""
     plan: Plan | None = None
-    """None if the deployment cannot begin."""
+    """None if the deployment cannot start."""
     error_code: str = ""
     problem: str = ""
 

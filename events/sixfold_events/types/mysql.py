@@ -119,7 +119,7 @@ class TableProgress(msgspec.Struct, frozen=True, kw_only=True):
     added_ms: int
     """That of the subscription."""
     gtid: str | None = None
-    """The changes up to this transaction are on the topic. None before the first snapshot has begun."""
+    """The changes up to this transaction are on the topic. None before the first snapshot has started."""
     snapshot_ms: int = 0
     """That of the subscription, once its snapshot is complete."""
     published: int = 0

@@ -110,7 +110,7 @@ class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.actio
     external_id: str = ""
     percent: int = 0
     starts: int = 0
-    """How often the work has begun. More than 1 after a crash."""
+    """How often the work has started. More than 1 after a crash."""
     actor: str = ""
     """Who approved or rejected."""
     variables: dict[str, str] = msgspec.field(default_factory=dict)
@@ -123,7 +123,7 @@ class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.actio
     nonce: str = ""
     """With `job` and `InProgress`: the worker acknowledges the job."""
     continuation_token: str = ""
-    """With `job` and `Succeeded`: the action goes on with a new job."""
+    """With `job` and `Succeeded`: the action continues with a new job."""
 
 
 class PipelineReplied(Event, topic="pipeline.replies", key="pipeline"):

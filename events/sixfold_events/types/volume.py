@@ -237,9 +237,9 @@ class VolumeRestored(Event, topic="volume.redo", key="volume"):
     shared: bool = False
     """Whether this is a clone: nodes do not store the history, but read it from the backup when needed."""
     timeline: int = 0
-    """Which history of the source it is. Each return of a lost volume under its own name begins a timeline."""
+    """Which history of the source it is. Each return of a lost volume under its own name starts a timeline."""
     first_lsn: int = 1
-    """The volume's log begins here. A snapshot stands for the records before."""
+    """The volume's log starts here. A snapshot stands for the records before."""
     first_backlink_epoch: int = 0
     """Origin epoch of the record before `first_lsn`."""
 

@@ -1,7 +1,7 @@
 """Runs a call of an AWS API: authenticate, validate, lock, run, audit.
 
-The gateway's calls (`serve`) and the command line's (`call`, `call_local`) take the same path. Writes and denied calls are recorded in
-the audit trail.
+The gateway's calls (`serve`) and the command line's (`call`, `call_local`) take the same path. Writes and denied calls
+are recorded in the audit trail.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@
   that KMS destroys is gone from the backup too.
 
 Points and packs are msgpack, compressed with zstd, and encrypted with AES-256-GCM under a key of their own, which is
-derived from the root key and a random salt. The object's name is authenticated, and each point has the digest of the one
-before. So nobody without the root key can change, shorten, swap or leave out an object unnoticed.
+derived from the root key and a random salt. The object's name is authenticated, and each point has the digest of the
+one before. So nobody without the root key can change, shorten, swap or leave out an object unnoticed.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class RestorePoint(msgspec.Struct, frozen=True, kw_only=True):
     """Sequence of the oldest point that the retention keeps."""
     retention_days: int
     generation: str
-    """Starts with the time at which the generation was begun, so names sort by age."""
+    """Starts with the time at which the generation was started, so names sort by age."""
     at_ms: int
     """A whole second. The point has everything that was acknowledged before that time."""
     cut_ms: int

@@ -105,7 +105,7 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
             if item.name != f"roots/{archive.root_name(content)}":
                 raise DamagedError(f"{url}: the object system/{item.name} was changed or truncated")
             document = file_format.decode(content)
-            check_seal(document)  # anybody could forge a backup under a key file
+            check_seal(document)  # anyone could forge a backup under a key file
             roots[archive.root_name(content)] = content, document.decrypt(get_secret(document.seal)), document.seal
         except errors.SixfoldError as error:
             failure = error

@@ -1,7 +1,7 @@
 """Alarms, which stop deployments. An alarm is on if its stored state is `ALARM`, or if its Prometheus query has a result.
 
-Only the operator's commands set a query: a caller of the gateway must not choose the addresses to which this system sends
-requests.
+Only the operator's commands set a query: a caller of the gateway must not choose the addresses to which this system
+sends requests.
 
 Source: Prometheus documentation, "HTTP API", instant queries.
 """

@@ -107,7 +107,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """
 
     first: int
-    """Position at which its current command began."""
+    """Position at which its current command started."""
     position: int
     """Position of the lifecycle event that runs or is next."""
     started: bool = False

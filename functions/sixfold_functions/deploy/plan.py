@@ -54,7 +54,7 @@ _MINUTE_MS = 60_000
 
 
 class PlanError(Exception):
-    """A deployment cannot begin. `code` is CodeDeploy's `ErrorCode`."""
+    """A deployment cannot start. `code` is CodeDeploy's `ErrorCode`."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)

@@ -2,8 +2,9 @@
 
 All calls block, so async code runs them in a thread.
 
-New objects wait in memory, or in a quarantine directory if git makes them. `store` packs them, has `git index-pack --strict`
-check and sync the pack, and only then moves it into the repository. So nothing is left of a rejected or abandoned change.
+New objects wait in memory, or in a quarantine directory if git makes them. `store` packs them, has
+`git index-pack --strict` check and sync the pack, and only then moves it into the repository. So nothing is left of a
+rejected or abandoned change.
 
 Sources: git's `gitformat-pack`, and "Quarantine environment" in `git-receive-pack`.
 """

@@ -65,8 +65,8 @@ class PushEventPublisher:
     ) -> int:
         """Publishes the unpublished updates of `refs` (None: all refs). Returns their number.
 
-        Calls the callback `on_durable` as soon as the events are stored, before the remaining work. Raises BusError if the
-        bus rejects the events; the updates then stay unpublished.
+        Calls the callback `on_durable` as soon as the events are stored, before the remaining work. Raises BusError if
+        the bus rejects the events; the updates then stay unpublished.
         """
         path = self._repositories.path(name)
         async with self._lock(path).hold(self._clock):

@@ -114,9 +114,10 @@ def find_unpublished_updates(
 ) -> tuple[list[RefUpdate], PublishedPosition]:
     """Returns the unpublished updates of `ref`, oldest first, and the position to store after publishing them.
 
-    `published_position` is the position up to which updates are already published, and `lines` has the reflog's lines after it.
-    `before` is the ref's value that the reflog shows at that position; None if the reflog was replaced, for example
-    after a deletion. `current` is the ref's value (NO_COMMIT if the ref does not exist), read before the reflog.
+    `published_position` is the position up to which updates are already published, and `lines` has the reflog's lines
+    after it. `before` is the ref's value that the reflog shows at that position; None if the reflog was replaced, for
+    example after a deletion. `current` is the ref's value (NO_COMMIT if the ref does not exist), read before the
+    reflog.
     """
     updates: list[RefUpdate] = []
     position = published_position.commit

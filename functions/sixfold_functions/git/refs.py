@@ -55,8 +55,8 @@ async def update(
     IAM's policies and store the object `new`. `change` is the kind of change, for the rules of protected refs. If
     `change` is None, an update is assumed to be a fast-forward, without a check.
 
-    The callback `on_allowed` runs after the change is allowed and before the ref moves. If publishing the event fails, the
-    ref stays moved and the gateway publishes the event later.
+    The callback `on_allowed` runs after the change is allowed and before the ref moves. If publishing the event fails,
+    the ref stays moved and the gateway publishes the event later.
     """
     repositories = client.open_repositories(process)
     path = repositories.path(repository)

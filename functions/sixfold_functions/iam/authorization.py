@@ -97,11 +97,11 @@ def permits(
 ) -> document.Verdict:
     """Decides whether the session's policies allow `action` on `resource`. The operator may do everything.
 
-    `context` has the values of condition keys. The session's own values, such as its ARN, override them. If `is_simulation`
-    is True, the values in `context` override the session's values instead.
+    `context` has the values of condition keys. The session's own values, such as its ARN, override them. If
+    `is_simulation` is True, the values in `context` override the session's values instead.
 
-    If the session's role or user was deleted, nothing is allowed. The result's field `denied` is True if the rejection is
-    final: no KMS key policy or grant can allow the request either.
+    If the session's role or user was deleted, nothing is allowed. The result's field `denied` is True if the rejection
+    is final: no KMS key policy or grant can allow the request either.
     """
     if session.kind == sessions.ROOT:
         return _ROOT_VERDICT

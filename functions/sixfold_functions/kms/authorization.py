@@ -139,8 +139,8 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
 def authorize_without_key(call: Call, resource: str = "*", extra_context: Context | None = None) -> None:
     """Checks the caller's permission for an operation that names no KMS key, such as CreateKey. Raises AwsError.
 
-    `resource` is the ARN that a policy must allow. `extra_context` holds extra condition keys for the policy, such as the type
-    of the new key.
+    `resource` is the ARN that a policy must allow. `extra_context` holds extra condition keys for the policy, such as
+    the type of the new key.
     """
     action = f"kms:{call.operation}"
     context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tag_condition_keys(call), **(extra_context or {})}

@@ -128,7 +128,7 @@ class Engine:
         self._process: asyncio.subprocess.Process | None = None
         self._admin: protocol.Connection | None = None
         self._log_start = 0
-        """Where the output of the last started program begins in `mariadb.log`."""
+        """Where the output of the last started program starts in `mariadb.log`."""
 
     @property
     def pid(self) -> int:

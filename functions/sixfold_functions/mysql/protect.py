@@ -451,7 +451,7 @@ class Protector:
     async def _verify(self, recorder: Recorder) -> None:
         """Raises PositionError unless the external server has the last transaction that is durable in the volume.
 
-        If the volume's log is empty, recording begins at the server's position instead. GTIDs alone prove nothing,
+        If the volume's log is empty, recording starts at the server's position instead. GTIDs alone prove nothing,
         because a server that has lost transactions reuses their GTIDs. So this compares the transaction's last binlog
         event, which has the time, the position in the file and the XID.
         """

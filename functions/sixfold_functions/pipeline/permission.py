@@ -1,7 +1,7 @@
 """Decides what a pipeline action may do, based on the IAM role of its pipeline.
 
 The role must trust `codepipeline.amazonaws.com`. A role that is named in `pipeline.yaml` must also be limited to this
-pipeline (`aws:SourceArn`), because anybody who can push can edit that file. The role's trust policy can limit it to
+pipeline (`aws:SourceArn`), because anyone who can push can edit that file. The role's trust policy can limit it to
 certain refs, with the condition key `codecommit:References`. Without a role, an action may do everything if an operator
 pushed the commit or started its execution. Otherwise it may do nothing.
 

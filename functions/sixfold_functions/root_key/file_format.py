@@ -1,7 +1,8 @@
 """The key set that the root key encrypts, and the format of the root key file. Does no I/O.
 
 - `master`: the keys for credentials and for signing the audit trail are derived from it.
-- One random domain key per epoch: it encrypts the key material of KMS. When a domain key is removed from the key set, everything that was encrypted with it becomes unreadable.
+- One random domain key per epoch: it encrypts the key material of KMS. When a domain key is removed from the key set,
+  everything that was encrypted with it becomes unreadable.
 
 A rotation of the root key does not change `master`. Credentials therefore stay valid, and the signer of the audit trail
 stays the same.
@@ -35,7 +36,7 @@ class KeySet(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     epochs: dict[int, bytes]
     """Domain keys by epoch. The latest one is used for encryption."""
     next_key: bytes = b""
-    """In a system of several zones: the domain key of the next epoch, which begins when all zones have it."""
+    """In a system of several zones: the domain key of the next epoch, which starts when all zones have it."""
 
     @property
     def domain_keys(self) -> dict[int, bytes]:

@@ -2,9 +2,9 @@
 
 They come from the home zone, which holds the data that is not replicated. Another zone sends a request with a new
 X25519 key, and the home zone encrypts its reply for that key (HPKE, RFC 9180). Both messages are authenticated with the
-secret that the zones share. So a recorded exchange stays unreadable even for an attacker who gets that secret later, and
-no log keeps a domain key (a key that encrypts key material) after it was destroyed. Each zone protects its copy with
-its own seal, such as a key file.
+secret that the zones share. So a recorded exchange stays unreadable even for an attacker who gets that secret later,
+and no log keeps a domain key (a key that encrypts key material) after it was destroyed. Each zone protects its copy
+with its own seal, such as a key file.
 
 A request says which key set the zone has. The home zone notes this in the file `kms/zones/ZONE`. It starts to use a
 new domain key, or destroys an old one, only when all zones have the current key set (`kms/epochs.py`).

@@ -51,8 +51,8 @@ class RootKeyStatus(msgspec.Struct, frozen=True, kw_only=True):
     exists: bool
     seal: str = ""
     sealed: bool = False
-    """Whether it must be unsealed with `sixfold kms unseal`. Always false in a result of `read_status`, which does not check
-    it."""
+    """Whether it must be unsealed with `sixfold kms unseal`. Always false in a result of `read_status`, which does not
+    check it."""
     epoch: int = 0
     epoch_since_ms: int = 0
     shredded_ms: int = 0
@@ -167,8 +167,8 @@ def decrypt_file(data_dir: Path, document: RootKeyFile, secret: UnsealSecret) ->
 def unseal_secret(data_dir: Path, *, include_stored: bool = True) -> UnsealSecret:
     """Returns the passphrase, PIN or other secrets with which this process can decrypt the root key file.
 
-    The secrets are read from files whose paths are in environment variables. If `include_stored` is True, the secret from
-    `sixfold kms unseal` is included. Raises RootKeyError if a file cannot be read, or if other users may read it.
+    The secrets are read from files whose paths are in environment variables. If `include_stored` is True, the secret
+    from `sixfold kms unseal` is included. Raises RootKeyError if a file cannot be read, or if other users may read it.
     """
     passphrase, pin, credentials = (os.environ.get(name) for name in (PASSPHRASE_FILE, PIN_FILE, CREDENTIALS))
     return UnsealSecret(

@@ -1,10 +1,10 @@
 """Holds the keys that this process derives from the root key, or the error if the root key is not available.
 
 On access, the vault checks three files for changes: the root key file, the unseal secret, and the file that marks the
-system as sealed (locked). While the keys are available, it checks at most every `POLL_INTERVAL_S` seconds. Sealing the system or
-adding a domain key therefore takes effect within this time. Nothing is opened or derived again unless a file has
-changed, so a wrong passphrase does not cost an Argon2id computation per request. Only a hardware token that has failed
-is tried again, every `RETRY_S` seconds.
+system as sealed (locked). While the keys are available, it checks at most every `POLL_INTERVAL_S` seconds. Sealing the
+system or adding a domain key therefore takes effect within this time. Nothing is opened or derived again unless a file
+has changed, so a wrong passphrase does not cost an Argon2id computation per request. Only a hardware token that has
+failed is tried again, every `RETRY_S` seconds.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Client API of volumes, for other capabilities and for programs.
 
 `VolumeClient` appends through the volume's writer and reads from the storage nodes. A process that is the writer itself
-(the SQL engine) uses `VolumeWriter`, which saves two hops over the bus. `Snapshots` stores the state of a volume's owner.
+(the SQL engine) uses `VolumeWriter`, which saves two hops over the bus. `Snapshots` stores the state of a volume's
+owner.
 
 For the backup of a whole system there are `back_up_volumes`, `list_volume_backups`, `verify_volumes` and
 `restore_volumes`; `backup/system.py` says what each of them needs.
@@ -263,8 +264,8 @@ class VolumeClient:
     async def append(self, records: Sequence[bytes], *, timeout_s: float = 10.0) -> AppendResult:
         """Appends `records` as one unit. Returns once they are durable: stored by four nodes.
 
-        Raises VolumeLimitError or RequestRejectedError if nothing was written. Raises QuorumLostError after `timeout_s`;
-        then the records may still become durable.
+        Raises VolumeLimitError or RequestRejectedError if nothing was written. Raises QuorumLostError after
+        `timeout_s`; then the records may still become durable.
         """
         rejection = sequencer.WriterLimits().rejection_reason(records)
         if not rejection and (size := sum(map(len, records))) > REQUEST_BYTES_MAX:

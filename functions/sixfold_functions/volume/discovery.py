@@ -1,7 +1,8 @@
 """Discovery of a volume's storage nodes: the memberships that its writers announced.
 
 The membership topic keeps all announcements. The last one is not always the newest membership, because a writer that
-was replaced may have published after the next writer. Use `MembershipListener` to follow changes, and `load` to read once.
+was replaced may have published after the next writer. Use `MembershipListener` to follow changes, and `load` to read
+once.
 
 The topic also keeps each node's first acknowledgement to a writer. From it, a node with an empty log learns that it is
 not new, but has lost its log. And it names the KMS keys that nodes use, so that a node with an empty log encrypts too.

@@ -239,8 +239,8 @@ def read_or_zeros(file: File, position: int, size: int) -> bytes:
 def read_file(file: File, path: Path, remedy: str) -> bytes:
     """Reads a whole file. Raises LogDamagedError if the disk cannot read a part of it.
 
-    The function `read_or_zeros` returns zeros for such a part. This function never does, because zeros could be mistaken for
-    an incomplete last write. `remedy` is advice for the user, and is added to the error message.
+    The function `read_or_zeros` returns zeros for such a part. This function never does, because zeros could be
+    mistaken for an incomplete last write. `remedy` is advice for the user, and is added to the error message.
     """
     try:
         return file.read_at(0, file.size())

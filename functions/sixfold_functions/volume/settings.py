@@ -75,8 +75,8 @@ REPLY_BYTES_MAX = 700_000
 enough for headers and the node's status."""
 HOURS_MAX = 1_000_000
 BACKUP_WAIT = "SIXFOLD_VOLUME_BACKUP_WAIT_HOURS"
-"""For writers: hours without a report of a backup after which records are no longer kept for it. Without it they are kept
-until the backup has them."""
+"""For writers: hours without a report of a backup after which records are no longer kept for it. Without it they are
+kept until the backup has them."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,8 +110,8 @@ class WriterSettings:
     QuorumLostError at their timeout."""
     waiting_bytes_max: int = 67_108_864
     """Maximum number of bytes in the writer's queue. It equals the maximum number of bytes that are sent but not
-    durable (`WriterLimits.window_bytes_max`). Without a quorum, a writer holds twice that, plus the append that exceeds the
-    limit."""
+    durable (`WriterLimits.window_bytes_max`). Without a quorum, a writer holds twice that, plus the append that exceeds
+    the limit."""
 
 
 def writer_settings(environ: Mapping[str, str] = os.environ) -> WriterSettings:

@@ -1,8 +1,9 @@
 """Lambda's execution environments: processes that call a handler, one event at a time.
 
 If no process is free for a call, a new one is started. It is kept for further calls, and ends when it has been idle for
-`IDLE_TIMEOUT_S`. If a call exceeds its time limit, its process is killed. A timeout, an exit or a crash counts as a failed
-attempt. The handler's output goes to the standard output and error of the parent. Each process runs `bootstrap.py`.
+`IDLE_TIMEOUT_S`. If a call exceeds its time limit, its process is killed. A timeout, an exit or a crash counts as a
+failed attempt. The handler's output goes to the standard output and error of the parent. Each process runs
+`bootstrap.py`.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class Configuration:
 def find_handler_reference(handler: Callable[[Any, Any], Any], is_wrapper: Callable[[Any], bool]) -> HandlerReference:
     """Finds the module attribute from which another process can import `handler`.
 
-    The attribute's value must be `handler` itself or a wrapper of it. The function `is_wrapper` tells whether a value is
-    such a wrapper. Raises DeclarationError if there is no such attribute.
+    The attribute's value must be `handler` itself or a wrapper of it. The function `is_wrapper` tells whether a value
+    is such a wrapper. Raises DeclarationError if there is no such attribute.
     """
     own_module = sys.modules.get(getattr(handler, "__module__", ""))
     namespaces = [

@@ -2,8 +2,8 @@
 
 This docstring specifies it.
 
-There are two back ends: `embedded` (SQLite, one machine) and `kafka` (aiokafka). One contract suite, `tests/runtime/bus/contract`,
-runs the same cases on both.
+There are two back ends: `embedded` (SQLite, one machine) and `kafka` (aiokafka). One contract suite,
+`tests/runtime/bus/contract`, runs the same cases on both.
 
 Order. Offsets ascend within a partition, and a reader gets the records in this order. Gaps result from compaction,
 retention and transaction markers. A record with a key goes to partition murmur2(key) mod partitions, as with Kafka's
@@ -339,8 +339,9 @@ class Consumer(Protocol):
         See "Commit" in this module's docstring.
 
         `state` may only contain partitions whose offset is in `offsets`, and must not be changed afterwards. `metadata`
-        has a short text for each partition, stored with its offset: ASCII without spaces, at most `OFFSET_METADATA_CHARS_MAX`
-        characters. Committing an offset without a text deletes the partition's previous text.
+        has a short text for each partition, stored with its offset: ASCII without spaces, at most
+        `OFFSET_METADATA_CHARS_MAX` characters. Committing an offset without a text deletes the partition's previous
+        text.
         """
 
     async def metadata(self, partition: TopicPartition) -> str:

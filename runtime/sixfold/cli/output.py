@@ -209,8 +209,8 @@ def _widen() -> None:
 def fit(table: Table, *optional_headers: str) -> Table:
     """Returns a copy of `table` with columns removed until it fits the terminal.
 
-    Empty columns go first, then those whose headers are in `optional_headers`. Without this, Rich would shrink all columns until
-    names are unreadable.
+    Empty columns go first, then those whose headers are in `optional_headers`. Without this, Rich would shrink all
+    columns until names are unreadable.
     """
     _widen()
     columns = list(table.columns)

@@ -187,7 +187,8 @@ class StartupProgress:
     """Shows the progress of `sixfold up` on a console.
 
     Calls the constructor's callback `on_started` when all processes are ready or have failed. Implements
-    `supervisor.SupervisorListener`. Use it as a context manager. With `is_detached`, the parent process shows the waits.
+    `supervisor.SupervisorListener`. Use it as a context manager. With `is_detached`, the parent process shows the
+    waits.
     """
 
     def __init__(self, console: Console, *, started: Callable[[SystemStatus], None], is_detached: bool = False) -> None:

@@ -413,7 +413,7 @@ def _compare_final_state(capture: recording.Recording, replay: Replay, registry:
 
 
 def _is_same_timer(recorded: dict[str, Any], replayed: dict[str, Any]) -> bool:
-    """The recorded timer may be later: its delay began when the record was handled, not at the record's time."""
+    """The recorded timer may be later: its delay started when the record was handled, not at the record's time."""
     return recorded["at"] >= replayed["at"] and {**recorded, "at": replayed["at"]} == replayed
 
 

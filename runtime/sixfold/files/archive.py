@@ -70,8 +70,9 @@ def pack_files(
 ) -> int:
     """Packs files and links from `directory` into the archive `target`. Returns their number.
 
-    `is_selected` selects them by their path relative to `directory`. If it selects none, `target` is not written. `check` is
-    called for each file and each part that is read, and can stop the packing by raising an error. Raises PackError.
+    `is_selected` selects them by their path relative to `directory`. If it selects none, `target` is not written.
+    `check` is called for each file and each part that is read, and can stop the packing by raising an error. Raises
+    PackError.
     """
     files = ((path, directory / path) for path in iter_files(directory, is_selected, check))
     return pack_named(files, target, bytes_max=bytes_max, files_max=files_max, check=check)
@@ -118,8 +119,8 @@ def iter_files(
 ) -> Iterator[str]:
     """Yields the relative paths of the files and links in the directory `root` and its subdirectories, sorted by name.
 
-    Skips `.git` directories, and files for which `is_selected(path)` is false. Calls `check()` for each entry. `below` is the
-    subdirectory to start in. Raises PackError.
+    Skips `.git` directories, and files for which `is_selected(path)` is false. Calls `check()` for each entry. `below`
+    is the subdirectory to start in. Raises PackError.
     """
     entries = list(islice(os.scandir(root / below), DIRECTORY_MAX + 1))
     if len(entries) > DIRECTORY_MAX:

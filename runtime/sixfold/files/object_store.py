@@ -1,7 +1,7 @@
 """Object stores behind one interface: a directory, S3, Google Cloud Storage or Azure, selected by URL.
 
-The interface is synchronous, because it is used in threads. obstore's own directory store does not sync files to disk. So
-the directory store here writes objects itself: to a temporary file, which is synced and then linked to its name.
+The interface is synchronous, because it is used in threads. obstore's own directory store does not sync files to disk.
+So the directory store here writes objects itself: to a temporary file, which is synced and then linked to its name.
 """
 
 from __future__ import annotations

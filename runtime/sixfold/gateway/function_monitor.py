@@ -1,7 +1,7 @@
 """Monitors the functions for the gateway: reads the reports of their processes, and their lag from the bus.
 
-The bus is asked at most once per `STATUS_CACHE_TTL_S`, regardless of the number of requests. Without requests, it is asked every
-`POLL_INTERVAL_S`, so that a stall is noticed.
+The bus is asked at most once per `STATUS_CACHE_TTL_S`, regardless of the number of requests. Without requests, it is
+asked every `POLL_INTERVAL_S`, so that a stall is noticed.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from urllib.parse import urlsplit
 from sixfold.gateway.problems import Problem
 
 NAMES_VARIABLE = "SIXFOLD_GATEWAY_NAMES"
-"""Names that the gateway accepts in the `Host` header besides its own, separated by commas: of a proxy, a container or in
-DNS."""
+"""Names that the gateway accepts in the `Host` header besides its own, separated by commas: of a proxy, a container or
+in DNS."""
 _HOST_CHARS_MAX = 255
 
 

@@ -36,8 +36,9 @@ async def accept_connections(
     """Accepts connections on the socket `listen` until cancelled.
 
     Waits briefly after each connection, so that other gateways on the same socket can accept the next connection. A
-    client opens its connections at once and keeps them, so a gateway that accepted all of them would get all of its work.
-    The processes share one socket instead of using SO_REUSEPORT, so that no connection waits for a stopped gateway.
+    client opens its connections at once and keeps them, so a gateway that accepted all of them would get all of its
+    work. The processes share one socket instead of using SO_REUSEPORT, so that no connection waits for a stopped
+    gateway.
     """
     loop = asyncio.get_running_loop()
     while True:

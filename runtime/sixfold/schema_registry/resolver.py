@@ -273,7 +273,7 @@ async def decode_with_lookup(process: Process, decode: Callable[[], T]) -> T:
 
 
 async def get_schema_prefix(process: Process, cls: type[Event]) -> avro.SchemaIdPrefix | None:
-    """Publishes the schema of the event class `cls`. Returns the prefix with the schema id that begins each record.
+    """Publishes the schema of the event class `cls`. Returns the prefix with the schema id that starts each record.
 
     Returns None if records use the schema's fingerprint as the schema id.
     """

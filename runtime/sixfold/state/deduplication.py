@@ -102,8 +102,8 @@ class Deduplicator:
     def add(self, digest: int, now_ms: int) -> None:
         """Remembers that the event with the hash `digest` was handled.
 
-        The caller must first pass the event's outputs and table rows to the method `PartitionState.add_outputs`. Otherwise the
-        hash could be committed before those results.
+        The caller must first pass the event's outputs and table rows to the method `PartitionState.add_outputs`.
+        Otherwise the hash could be committed before those results.
         """
         self._unwritten.append(digest)
         self._remember((digest,), now_ms)

@@ -30,8 +30,8 @@ dots, dashes and underscores."""
 def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
     """Reserves a unique name for this process in consumer groups, and yields it. The name is freed on exit.
 
-    The name starts with `kind`, which is the same for all processes with the same functions. `directory` contains the lock
-    files of the reserved names.
+    The name starts with `kind`, which is the same for all processes with the same functions. `directory` contains the
+    lock files of the reserved names.
     """
     members_dir = directory / DIRECTORY
     members_dir.mkdir(parents=True, exist_ok=True, mode=0o700)

@@ -7,7 +7,7 @@ For the supervisor, a forked process is like an executed one. The fork server's 
 kernel makes the supervisor their parent (`PR_SET_CHILD_SUBREAPER`). So exit codes and signals work as usual, also after
 `kill -9`. If the fork server ends, the forked processes continue, and the next start creates a new fork server.
 
-Only commands that begin with Python's `-P -m` are forked. Without Linux's features, all commands are executed.
+Only commands that start with Python's `-P -m` are forked. Without Linux's features, all commands are executed.
 """
 
 from __future__ import annotations

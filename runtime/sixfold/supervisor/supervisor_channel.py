@@ -30,8 +30,8 @@ HEARTBEAT_INTERVAL_S = 15.0
 HEARTBEAT_TIMEOUT_S = 60.0
 """A child whose event loop sent no message for this long is killed."""
 HEARTBEAT_WAITS = 3
-"""`HEARTBEAT_TIMEOUT_S` is divided into this number of waits, each longer than `HEARTBEAT_INTERVAL_S`. If the whole machine was suspended, only one
-of them expires."""
+"""`HEARTBEAT_TIMEOUT_S` is divided into this number of waits, each longer than `HEARTBEAT_INTERVAL_S`. If the whole
+machine was suspended, only one of them expires."""
 GRACE_S = 3.0
 """Time for a child to finish after its supervisor has died. A new `sixfold up` waits for it."""
 
@@ -64,8 +64,8 @@ class SupervisorChannel:
     def report_ready(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Reports to the supervisor that the process is ready.
 
-        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`HEARTBEAT_INTERVAL_S`) from now on. If the
-        heartbeats stop, the supervisor assumes that the process is blocked and kills it.
+        If `loop` is given, that event loop sends a heartbeat every 15 seconds (`HEARTBEAT_INTERVAL_S`) from now on. If
+        the heartbeats stop, the supervisor assumes that the process is blocked and kills it.
         """
         if not self._is_ready:
             self._is_ready = True

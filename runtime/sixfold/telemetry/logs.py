@@ -205,7 +205,7 @@ def _redact_value(name: str, value: Any, depth: int) -> Any:
 
 
 class BoundedFile:
-    """A text file for appending, with a size limit. When it is full, it is renamed to `<name>.1` and a new file begins.
+    """A text file for appending, with a size limit. When it is full, it is renamed to `<name>.1` and a new file starts.
 
     With the option `redirect`, the process's standard output and error also go to the file, even after such a rotation.
     So the log contains stray prints and tracebacks.

@@ -47,8 +47,8 @@ class Faults:
 
     seed: int = 0
     duplicate: float = 0.0
-    """Per record published with `Bus.publish`, by the test or by a handler itself; not for emitted events. The record is
-    stored twice with the same event id, as after a producer's retry."""
+    """Per record published with `Bus.publish`, by the test or by a handler itself; not for emitted events. The record
+    is stored twice with the same event id, as after a producer's retry."""
     crash_before_commit: float = 0.0
     """Per record: the worker crashes just before it commits this record. Nothing is committed and handlers are
     cancelled."""

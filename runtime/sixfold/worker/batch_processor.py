@@ -76,8 +76,8 @@ class BatchProcessor(Processor):
     def _next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
         """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
 
-        Records that failed together before a restart are retried together. `exclusive` is true if one of these records may
-        have crashed the process. In that case, if the function has the batch option `bisect`, each batch has one
+        Records that failed together before a restart are retried together. `exclusive` is true if one of these records
+        may have crashed the process. In that case, if the function has the batch option `bisect`, each batch has one
         record.
         """
         assert self._function.batch is not None
@@ -187,8 +187,8 @@ class BatchProcessor(Processor):
     ) -> tuple[Sequence[queues.QueuedRecord], Sequence[Event]]:
         """Returns the records in `items` that must be passed to the handler, and their events.
 
-        `decoded` has the result of decoding each record. Skipped records are marked as done at once. Records that cannot
-        be decoded or are too old count as failed.
+        `decoded` has the result of decoding each record. Skipped records are marked as done at once. Records that
+        cannot be decoded or are too old count as failed.
         """
         has_age_limit = self._function.retry.age_max_s is not None
         if (

@@ -16,8 +16,8 @@ Its type is the CloudEvents attribute `type`. Records of producers that do not u
 the one known type of their topic. If there are several, the name of the Avro record decides: `OrderPlaced` for the
 class `OrderPlaced`. In Protobuf, the position of the message in its `.proto` file decides.
 
-A tombstone (a record without a value) marks a key as deleted. Functions with `tombstones=True` get a `Tombstone`, others
-skip it (`SkipReason.TOMBSTONE`).
+A tombstone (a record without a value) marks a key as deleted. Functions with `tombstones=True` get a `Tombstone`,
+others skip it (`SkipReason.TOMBSTONE`).
 """
 
 from __future__ import annotations

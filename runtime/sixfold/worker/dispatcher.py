@@ -86,7 +86,7 @@ class Dispatcher:
     def start(self, stopping: asyncio.Event) -> list[asyncio.Task[Any]]:
         """Starts and returns the tasks that call handlers, and one task that enforces time limits.
 
-        The tasks begin no new record once `stopping` is set. A task that ends before `stopping` is set has failed.
+        The tasks start no new record once `stopping` is set. A task that ends before `stopping` is set has failed.
         """
         self._processor.stopped = stopping.is_set
         for number, slot in enumerate(self._slots):
@@ -237,7 +237,7 @@ class Dispatcher:
     async def _enforce_timeouts(self) -> None:
         """Cancels handler calls that exceed the function's `timeout_s`. Runs until it is cancelled.
 
-        It sleeps at most `timeout_s` between checks, so a call that begins meanwhile is not noticed too late.
+        It sleeps at most `timeout_s` between checks, so a call that starts meanwhile is not noticed too late.
         """
         clock, timeout_s = self._process.clock, self._function.timeout_s
         while True:

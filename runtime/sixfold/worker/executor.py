@@ -430,7 +430,7 @@ class HandlerProcess:
 
 
 # Calls of a handler: async ones in the event loop, sync ones in a thread, both with a time limit.
-# There is no task or timer per call. A `WorkerSlot` notes when its call began. One task per worker cancels the slots
+# There is no task or timer per call. A `WorkerSlot` notes when its call started. One task per worker cancels the slots
 # whose calls take too long, which raises CancelledError at the handler's `await`.
 
 
@@ -464,8 +464,8 @@ class WorkerSlot:
     def cancelled(self) -> bool:
         """Whether the task that calls the handler was cancelled and must stop.
 
-        A cancellation by the method `cancel_call` does not count: that method stops only the current handler call, not the
-        task.
+        A cancellation by the method `cancel_call` does not count: that method stops only the current handler call, not
+        the task.
         """
         own_cancellations = 1 if self.interrupt is not None else 0
         return self.task is not None and self.task.cancelling() > own_cancellations

@@ -50,13 +50,14 @@ class FetchLock:
 class TransactionLog:
     """Logs a warning when records cannot be read because a transaction in their partition is still open.
 
-    The first warning comes after `TRANSACTION_WARNING_S` seconds. Another one follows whenever the waiting time has doubled.
+    The first warning comes after `TRANSACTION_WARNING_S` seconds. Another one follows whenever the waiting time has
+    doubled.
     """
 
     def __init__(self, function: str) -> None:
         self._function = function
         self._due: dict[tuple[TopicPartition, int], tuple[float, float]] = {}
-        """By read position: when the wait began, and after how many seconds it is logged next."""
+        """By read position: when the wait started, and after how many seconds it is logged next."""
 
     def check(self, waiting: Mapping[tuple[TopicPartition, int], int], now_s: float) -> None:
         """Logs a warning for each partition whose records have waited too long for an open transaction to end.

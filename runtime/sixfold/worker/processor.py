@@ -91,9 +91,9 @@ class Processor(abc.ABC):
     ) -> None:
         """Creates the object that passes records to the handler of `function`.
 
-        `reads_retry_topic` tells whether the worker also reads the function's retry topic. `on_partition_idle` is called when the last
-        running handler of a partition may have ended, while that partition is being released. `postpone` delays items
-        of a queue until a given time, and returns the queue in which they wait.
+        `reads_retry_topic` tells whether the worker also reads the function's retry topic. `on_partition_idle` is
+        called when the last running handler of a partition may have ended, while that partition is being released.
+        `postpone` delays items of a queue until a given time, and returns the queue in which they wait.
         """
         self._function = function
         self._process = process
@@ -133,8 +133,8 @@ class Processor(abc.ABC):
     async def process_queue(self, slot: WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False) -> None:
         """Handles records of `queue` until it is empty, a record must wait, or it is another queue's turn.
 
-        If an earlier process died while handling a record, that record is handled only when `exclusive` is True. A caller
-        that sets `exclusive` must make sure that no other handler of the function runs.
+        If an earlier process died while handling a record, that record is handled only when `exclusive` is True. A
+        caller that sets `exclusive` must make sure that no other handler of the function runs.
         """
 
     def _may_start(self, record: Record, partition: Partition, attempt: int) -> bool:

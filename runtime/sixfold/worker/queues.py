@@ -98,8 +98,8 @@ class QueueSet:
         """Creates the empty record queues of a function.
 
         Set `tables` if the function has tables. With ordering "partition", partitions with the same number then share
-        a queue, because they share table rows. The callback `on_batch_started` is called when a queue starts to fill a batch,
-        and the callback `on_batch_full` when a batch is complete before its time window ends.
+        a queue, because they share table rows. The callback `on_batch_started` is called when a queue starts to fill a
+        batch, and the callback `on_batch_full` when a batch is complete before its time window ends.
         """
         self._ordering = ordering
         self._batch = batch

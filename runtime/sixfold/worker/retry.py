@@ -116,15 +116,15 @@ class CircuitBreaker:
     ========== ============================== =========== ===========================================================
     state      event                          new state   effect
     ========== ============================== =========== ===========================================================
-    CLOSED     the n-th failure in a row      OPEN        no call begins during the pause, at first `reset_timeout_s`
-    CLOSED     a success                      CLOSED      the count begins again
+    CLOSED     the n-th failure in a row      OPEN        no call starts during the pause, at first `reset_timeout_s`
+    CLOSED     a success                      CLOSED      the count starts again
     OPEN       the pause is over              HALF_OPEN   one call is let through as a trial
     HALF_OPEN  the trial succeeds             CLOSED      the next pause is `reset_timeout_s` again
     HALF_OPEN  the trial fails                OPEN        the next pause is twice as long, `pause_max_s` at most
     ========== ============================== =========== ===========================================================
 
-    Calls that began before the breaker opened may still end. Their failures change nothing; a success closes it. Source
-    of the pattern: M. Nygard, "Release It!" (2007), chapter 5.2.
+    Calls that started before the breaker opened may still end. Their failures change nothing; a success closes it.
+    Source of the pattern: M. Nygard, "Release It!" (2007), chapter 5.2.
     """
 
     def __init__(self, breaker: Breaker) -> None:
@@ -134,10 +134,10 @@ class CircuitBreaker:
         self._is_trial_running = False
         self.state = BreakerState.CLOSED
         self.until_s = 0.0
-        """While OPEN: when the trial may begin."""
+        """While OPEN: when the trial may start."""
 
     def may_call(self, now_s: float) -> bool:
-        """Returns whether the circuit breaker lets a call begin now. While half-open, it allows only one trial call."""
+        """Returns whether the circuit breaker lets a call start now. While half-open, it allows only one trial call."""
         if self.state is BreakerState.OPEN and now_s >= self.until_s:
             self.state, self._is_trial_running = BreakerState.HALF_OPEN, False
         if self.state is BreakerState.HALF_OPEN and not self._is_trial_running:

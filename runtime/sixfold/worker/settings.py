@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from sixfold.functions import Batch
 
 STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT"
-"""Seconds that running handlers may take to finish when a process stops, or when another one takes over their partitions;
-20 by default, at most 3600."""
+"""Seconds that running handlers may take to finish when a process stops, or when another one takes over their
+partitions; 20 by default, at most 3600."""
 STOP_MAX_S = 3600.0
 """A rebalance stops the whole consumer group for this long."""
 
@@ -118,8 +118,8 @@ class WorkerSettings:
     def for_batches(self, batch: Batch, batch_count: int, *, by_partition: bool) -> WorkerSettings:
         """Returns a copy of these settings, with limits that are large enough to fill a batch handler's batches.
 
-        `batch_count` is the number of full batches that the backlog of fetched records must hold. With `by_partition`, the
-        backlog can hold one more batch for each partition.
+        `batch_count` is the number of full batches that the backlog of fetched records must hold. With `by_partition`,
+        the backlog can hold one more batch for each partition.
         """
         return dataclasses.replace(
             self,

@@ -150,8 +150,8 @@ class Worker:
     ) -> None:
         """Creates a worker that runs `function` on `topics`, by default on the function's own input topics.
 
-        The topics listed in `from_beginning` are read from the beginning. `bus_clock` measures waits for the bus. By default it
-        is the machine's clock, because a test that controls `process.clock` does not control the bus.
+        The topics listed in `from_beginning` are read from the beginning. `bus_clock` measures waits for the bus. By
+        default it is the machine's clock, because a test that controls `process.clock` does not control the bus.
         """
         self.function = function
         self.counters = counters or Counters(function.name)

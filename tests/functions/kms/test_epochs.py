@@ -35,11 +35,11 @@ CONTEXT = {"topic": "payments"}
 HOUR_S = 3600
 DUE_S = 7 * 24 * HOUR_S
 WRAPPED = re.compile(rb"\x01\x01\x00{14}", re.DOTALL)
-"""How wrapped material begins: version, suite, and the epoch's leading zeros."""
+"""How wrapped material starts: version, suite, and the epoch's leading zeros."""
 
 
 def try_decrypt_all(raw: bytes, keys: list[bytes], contexts: list[dict[str, str]]) -> set[bytes]:
-    """Every material that a key opens in these bytes, tried at each place where a blob begins, for each key version."""
+    """Every material that a key opens in these bytes, tried at each place where a blob starts, for each key version."""
     materials = set()
     for start in {match.start() for match in WRAPPED.finditer(raw)}:
         candidate = raw[start : start + ciphertext.HEADER_BYTES + 32 + ciphertext.TAG_BYTES]
@@ -141,7 +141,7 @@ def _rotation_state(**changes: Any) -> epochs.RotationState:
 
 
 def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
-    """None begins while an earlier one lives, none ends within the grace."""
+    """None starts while an earlier one lives, none ends within the grace."""
     root, clear, new_key = file_format.new(os.urandom), PlaintextHeader(), bytes(32)
     assert epochs.next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
     for reason in ({"deleted_ms": 5}, {"deleted_ms": 0}, {"lost_epoch": 1}):

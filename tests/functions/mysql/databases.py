@@ -86,7 +86,7 @@ class Database:
         return next(server for server in self.wait_until_synced().values() if server["role"] == "primary")
 
     def signal(self, prefix: str, signal_number: signal.Signals = signal.SIGKILL) -> None:
-        """Sends a signal to the system's processes whose names begin with `prefix`."""
+        """Sends a signal to the system's processes whose names start with `prefix`."""
         pids = [
             process["pid"] for process in self.sixfold.json("status")["processes"] if process["name"].startswith(prefix)
         ]

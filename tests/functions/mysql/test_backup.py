@@ -118,7 +118,7 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
     assert "is deleted" in sixfold.run_failing("mysql", "clone", "again", "--from", "found", code=2)
     with derived_database(sixfold, "restore", "again", "found") as again:
         assert again.run(ROWS) == rows
-        # Its copies have no log before the snapshot, as after a trim. A new replica must begin with the store.
+        # Its copies have no log before the snapshot, as after a trim. A new replica must start with the store.
         assert sixfold.run("volume", "read", "--volume", "mysql-again", "--from", "1", "--count", "1").returncode
         sixfold.run_ok("mysql", "up", "again", "--replicas", "1")
         assert again.run(ROWS, port=again.wait_until_synced()["b"]["port"]) == rows

@@ -148,7 +148,7 @@ def render_status(state: VolumeState) -> str:
 
 
 def collect_soon(monkeypatch: pytest.MonkeyPatch, segment_bytes: int) -> None:
-    """Have nodes begin a new segment after so many bytes, and writers give up what nobody reads after 0.2 s, not 10."""
+    """Have nodes start a new segment after so many bytes, and writers give up what nobody reads after 0.2 s, not 10."""
     init = StorageNode.__init__
     monkeypatch.setattr(init, "__kwdefaults__", {**(init.__kwdefaults__ or {}), "segment_bytes_max": segment_bytes})
     monkeypatch.setattr(retention, "ReadPoints", lambda timeout_s: ReadPoints(0.2))

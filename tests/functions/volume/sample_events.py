@@ -40,7 +40,7 @@ def bump(epoch: int) -> VolumeEpochStarted:
 
 
 def truncation(epoch: int, durable_lsn: int, *, source: int) -> VolumeLogTruncated:
-    """The volume of `epoch` begins at `durable_lsn`, as a node with log epoch `source` had it."""
+    """The volume of `epoch` starts at `durable_lsn`, as a node with log epoch `source` had it."""
     return VolumeLogTruncated(
         volume="default", epoch=epoch, source_epoch=source, durable_lsn=durable_lsn, upper_lsn=durable_lsn + 100
     )

@@ -1,4 +1,4 @@
-"""Nodes in a simulated world, in plain or encrypted at rest, whose records begin with a mark."""
+"""Nodes in a simulated world, in plain or encrypted at rest, whose records start with a mark."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MARK = b"secret-payload"
 
 
 def build_world(appends: int = 60, *, encrypted: bool = True, size: int = SEGMENT_BYTES) -> World:
-    """A volume whose records begin with MARK."""
+    """A volume whose records start with MARK."""
     world = World(3, segment_bytes_max=size, encrypted=encrypted)
     append(world, appends, "w")
     return world
@@ -61,7 +61,7 @@ def content(disk: LossyDisk) -> dict[str, bytes]:
 
 
 def boundaries(data: bytes) -> list[int]:
-    """Where the frames of a segment begin, and where the last one ends."""
+    """Where the frames of a segment start, and where the last one ends."""
     positions = [0]
     while (frame := frames.decode(data, positions[-1])) is not None:
         positions.append(positions[-1] + frame.size)

@@ -114,7 +114,7 @@ def _wrong_input_changes_nothing(sixfold: Sixfold, tmp_path: Path) -> None:
 
 
 def _a_zone_stops(sixfold: Sixfold) -> None:
-    """It is drawn as down, and appends go on."""
+    """It is drawn as down, and appends continue."""
     assert sixfold.json("volume", "stop", "a") == {"volume.storage.a1": "stopped", "volume.storage.a2": "stopped"}
     assert sixfold.json("volume", "append", "--data", "without zone a", "--timeout", "60")["last_lsn"] == 3004
     status = sixfold.json("volume", "status")
@@ -138,7 +138,7 @@ def _the_quorum_is_lost(sixfold: Sixfold, tmp_path: Path) -> None:
 
 
 def _all_start_again(sixfold: Sixfold) -> None:
-    """They catch up by themselves, and a run behind what was acknowledged goes on."""
+    """They catch up by themselves, and a run behind what was acknowledged continues."""
     started = sixfold.json("volume", "start", "all")
     assert started == {f"volume.storage.{node}": "running" for node in placement.NODES}
     report = sixfold.json("volume", "append", "--file", "-", "--skip", "1", "--timeout", "60", text="one\ntwo\nthree\n")
@@ -179,7 +179,7 @@ def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
 
 
 def _snapshots_are_stored_and_a_lost_volume_comes_back(sixfold: Sixfold, tmp_path: Path) -> None:
-    """A restore begins at the snapshot, under another name and on another machine under its own."""
+    """A restore starts at the snapshot, under another name and on another machine under its own."""
 
     async def save(snapshots: Snapshots) -> None:
         async def chunks() -> AsyncIterator[bytes]:

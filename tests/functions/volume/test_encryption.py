@@ -101,7 +101,7 @@ def test_a_flipped_bit_anywhere_is_found_and_never_read_as_something_else() -> N
 
 @pytest.mark.parametrize("moved", [True, False], ids=["moved", "forged"])
 def test_a_moved_or_forged_frame_is_rejected(moved: bool) -> None:
-    """The second frame instead of the third, or one in clear, as anybody can make it."""
+    """The second frame instead of the third, or one in clear, as anyone can make it."""
     disk = build_world().disks["a1"]
     path = disk.segments()[2]
     data = disk.open(path).read_at(0, disk.size(path))

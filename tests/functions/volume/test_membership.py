@@ -397,7 +397,7 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InP
 
 @pytest.mark.slow
 async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_path: Path) -> None:
-    """A backup and a replica that followed the old node, a replica that begins later, a scrub, a comparison."""
+    """A backup and a replica that followed the old node, a replica that starts later, a scrub, a comparison."""
     directory = tmp_path / "backups"
     async with in_process_cluster.open_volume(tmp_path / "data") as volume:
         await volume.start(*(node for node in placement.NODES if node != "a1"))  # so that a2 is the near one

@@ -21,7 +21,7 @@ from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
 
 def sequencer(**limits: int) -> Sequencer[str]:
-    """One that begins at LSN 1."""
+    """One that starts at LSN 1."""
     writer_sequencer: Sequencer[str] = Sequencer(WriterLimits(**limits))
     writer_sequencer.start(E1, 0, 0)
     return writer_sequencer

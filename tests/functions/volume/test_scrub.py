@@ -243,7 +243,7 @@ async def test_full_nodes_serve_and_free_space_after_a_trim(tmp_path: Path, monk
         with pytest.raises(VolumeError, match="closed"):
             await pending_append
         allowed.update(full)
-        # What the new writer's recovery keeps the nodes take all the same: without it no writer could begin.
+        # What the new writer's recovery keeps the nodes take all the same: without it no writer could start.
         async with volume.writer("second", settings=LONG_TIMEOUTS) as writer, volume.client() as client:
             waiting = asyncio.create_task(writer.append([b"new"]))
             await asyncio.wait([waiting], timeout=1.0)

@@ -293,7 +293,7 @@ def node_snapshot(world: World, node: str = "a1") -> tuple[object, list[index.In
 
 
 def frame_boundaries(world: World, number: int) -> tuple[Path, list[int]]:
-    """A segment of node a1, and where its frames begin and end."""
+    """A segment of node a1, and where its frames start and end."""
     path = world.disks["a1"].segments()[number]
     return path, boundaries(world.disks["a1"].open(path).read_at(0, 1 << 30))
 

@@ -1,4 +1,4 @@
-"""`sixfold init`, and the quickstart that begins with it."""
+"""`sixfold init`, and the quickstart that starts with it."""
 
 from __future__ import annotations
 

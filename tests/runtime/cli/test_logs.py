@@ -77,7 +77,7 @@ def test_a_broker_that_goes_away_is_logged_without_a_traceback(log_path: Path) -
 
 
 def test_retries_of_the_kafka_client_are_logged_only_if_they_last(log_path: Path) -> None:
-    """After a long pause the same message begins again."""
+    """After a long pause the same message starts again."""
     retries = [event for event, _ in read_events(log_path) if event.startswith("retrying")]
     assert retries == [f"retrying {number}" for number in range(16, 20)]
 
@@ -102,7 +102,7 @@ async def test_a_log_that_direct_output_fills_is_rotated(tmp_path: Path, monkeyp
     file.watch()
     file.path.write_bytes(b"printed by a handler")
     await eventually((tmp_path / "a.log.1").exists, "it is rotated")
-    vars(file)["write"] = len  # the timer goes on until the event loop ends
+    vars(file)["write"] = len  # the timer continues until the event loop ends
     file.close()
 
 

@@ -148,7 +148,7 @@ async def test_the_sender_of_a_presigned_url_counts_as_unauthenticated(
 async def test_large_unauthenticated_bodies_do_not_block_signed_calls(
     gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Anybody can name an access key and sign wrongly, which shows at the body's end only: the largest body gives way."""
+    """Anyone can name an access key and sign wrongly, which shows at the body's end only: the largest body gives way."""
     monkeypatch.setattr(signed_requests, "BUFFERED_BYTES_MAX", 10_000)
     async with contextlib.AsyncExitStack() as stack:
         attackers = [await stack.enter_async_context(connected(gateway)) for _ in range(3)]

@@ -306,7 +306,7 @@ class WatchdogScenario:
         def has_restarted() -> bool:
             self.clock.advance(
                 runner.RESTART_DELAY_S
-            )  # it is counted before the wait begins, which an advance may miss
+            )  # it is counted before the wait starts, which an advance may miss
             return self.bus.consumers > consumers
 
         await eventually(has_restarted, "the next worker is there")

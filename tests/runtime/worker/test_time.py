@@ -142,7 +142,7 @@ async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
 
 
 async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
-    """Schedules of other functions go on."""
+    """Schedules of other functions continue."""
     tick_counts, clock = Counter[str](), ManualClock()
 
     async def count(tick: ScheduleFired, ctx: Context) -> None:

@@ -101,7 +101,7 @@ class CredentialsEndpoint:
             writer.write((head or b"") + body)
             await writer.drain()
         except (h11.RemoteProtocolError, TimeoutError, OSError):
-            pass  # invalid HTTP, a timeout or a lost connection: there is no client to answer
+            pass  # invalid HTTP, a timeout or a lost connection: there is no client to respond to
         finally:
             writer.close()
 

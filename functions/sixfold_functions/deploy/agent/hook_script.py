@@ -34,8 +34,8 @@ KILL_AFTER_S = 5.0
 _WAIT_FOR_GO = ("/bin/sh", "-c", 'read -r go && exec "$0" "$@" </dev/null')
 """Waits for a line on standard input, then becomes the script.
 
-This gives the agent time to start the watchdog first. If the agent dies before that, the input ends and the script never
-starts.
+This gives the agent time to start the watchdog first. If the agent dies before that, the input ends and the script
+never starts.
 """
 _WATCHDOG = ("/bin/sh", "-c", 'read -r ended || kill -s KILL -- "-$0"')
 """Kills a process group if its standard input ends without a line. So a script ends with the agent, even after `kill -9`."""
@@ -174,8 +174,9 @@ def build_sandbox(
 ) -> tuple[str, ...]:
     """Returns the command prefix that runs a script in a sandbox, which hides `data_dir`; empty if there is no sandbox.
 
-    The script can write to `archive` (the directory with the revision's files), and to the instance's root, home and /tmp
-    directories. Raises SixfoldError if the sandbox does not work, but has worked for an earlier script of this system.
+    The script can write to `archive` (the directory with the revision's files), and to the instance's root, home and
+    /tmp directories. Raises SixfoldError if the sandbox does not work, but has worked for an earlier script of this
+    system.
     """
     # A process that an earlier script left running can make the check of the sandbox fail, for example by a signal.
     marker = directory.path.parent / ".sandboxed"

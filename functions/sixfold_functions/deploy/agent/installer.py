@@ -155,7 +155,8 @@ class _PlanBuilder:
     def add_permission(self, permission: Permission) -> None:
         """Adds a permission from the AppSpec file to the installation plan, as CodeDeploy does.
 
-        A permission for a file applies to that file. One for a directory applies to what the plan creates in the directory.
+        A permission for a file applies to that file. One for a directory applies to what the plan creates in the
+        directory.
         """
         if permission.object in self._copies:
             if permission.pattern != "**" or permission.excepts:

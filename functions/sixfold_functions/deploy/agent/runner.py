@@ -1,8 +1,8 @@
 """The agent's child process: verifies one command, runs its lifecycle events in order, and reports each one.
 
-It talks to its parent (`agent.py`) in lines of JSON on standard input and output. It reads a `_Request` and responds with
-`{"rejected": REASON}`, where an empty reason means that the command is valid. After `{"run": true}` it writes reports.
-`{"stop": REASON}` ends the command early. If the input ends, the process ends at once, and its script with it.
+It talks to its parent (`agent.py`) in lines of JSON on standard input and output. It reads a `_Request` and responds
+with `{"rejected": REASON}`, where an empty reason means that the command is valid. After `{"run": true}` it writes
+reports. `{"stop": REASON}` ends the command early. If the input ends, the process ends at once, and its script with it.
 """
 
 from __future__ import annotations

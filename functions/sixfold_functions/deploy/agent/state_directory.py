@@ -1,8 +1,8 @@
 """Data directory of the agent: the instance's files, the revisions, and what was installed.
 
 `root/` is the instance's file system as deployments see it; everything else belongs to the agent. If the agent runs as
-root, scripts can run as other users (`runas`). These users can then traverse the directories down to `root/` and `tokens/`,
-but not list them.
+root, scripts can run as other users (`runas`). These users can then traverse the directories down to `root/` and
+`tokens/`, but not list them.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class OutsideRootError(SixfoldError):
 def open_pinned(target: Path, top: Path) -> Iterator[Path]:
     """Opens the file or directory `target`, and yields a path that keeps pointing to it even if it is moved or replaced.
 
-    Deployment scripts, and processes that they leave running, can change the contents of the directory `top` at any time.
-    Such a change cannot redirect the yielded path. Raises OutsideRootError if `target` is not within `top`.
+    Deployment scripts, and processes that they leave running, can change the contents of the directory `top` at any
+    time. Such a change cannot redirect the yielded path. Raises OutsideRootError if `target` is not within `top`.
     """
     platform.require_procfs("a deployment")
     handle = platform.open_path(target)

@@ -171,7 +171,7 @@ async def delete(request: Request, groups: Sequence[Group], *changes: catalog.Ch
         await request.commit()
         history = await client.read_history(request.process)
         for group in groups:
-            # Newest first, so that no waiting deployment begins when the running one ends.
+            # Newest first, so that no waiting deployment starts when the running one ends.
             for deployment in history.newest_first(group.id):
                 if deployment.status not in model.ENDED and not deployment.creator.startswith(model.ROLLBACK):
                     signal = "finish" if deployment.status == model.BAKING else "stop"

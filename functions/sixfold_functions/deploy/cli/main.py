@@ -301,7 +301,7 @@ async def stop(
 
 @command(app, events=shared.EVENTS)
 async def pause(process: Process, deployment: DeploymentArgument) -> Result:
-    """Pause a deployment. Instances in progress finish, no other one begins, and alarms still stop it.
+    """Pause a deployment. Instances in progress finish, no other one starts, and alarms still stop it.
 
     Example:  sixfold deploy pause d-4ZK7Q2MNA
     """

@@ -1,6 +1,7 @@
 """Packs a revision as a `.tar.gz` archive, and finds the AppSpec in an archive.
 
-If everything is in one top-level directory that holds the AppSpec, that directory is stripped, as CodeDeploy's agent does.
+If everything is in one top-level directory that holds the AppSpec, that directory is stripped, as CodeDeploy's agent
+does.
 """
 
 from __future__ import annotations

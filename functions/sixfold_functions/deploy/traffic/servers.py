@@ -10,7 +10,7 @@ a restart or a reload.
 | block | enough other servers are `UP` | `blocked` | it has no connection |
 | remove | at once | `blocked` | it has no connection; then it is `removed` |
 
-The two stages never end in the same call. So the wanted state is durable before anybody acts on the report.
+The two stages never end in the same call. So the wanted state is durable before anyone acts on the report.
 """
 
 from __future__ import annotations

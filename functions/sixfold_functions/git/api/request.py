@@ -58,7 +58,8 @@ class Repository(NamedTuple):
 class CodeCommitRequest(ApiRequest[Catalog]):
     """One call of CodeCommit's API, with access to the repositories and the permission checks.
 
-    An operation must check the permission with the method `require_repository` or `authorize` before it reveals anything.
+    An operation must check the permission with the method `require_repository` or `authorize` before it reveals
+    anything.
     """
 
     def __init__(self, context: ApiContext[Catalog], call: Call, git_catalog: Catalog) -> None:
@@ -163,9 +164,9 @@ class CodeCommitRequest(ApiRequest[Catalog]):
     ) -> None:
         """Records this API call in the audit trail, then moves `ref` from commit `old` to commit `new`.
 
-        An empty id means that the ref does not exist. If the ref is not at `old`, raises the error `conflict_error` (default:
-        ConcurrentReferenceUpdateException). Raises RejectedError, which the client gets as AccessDeniedException, if the
-        ref is protected or the repository is archived.
+        An empty id means that the ref does not exist. If the ref is not at `old`, raises the error `conflict_error`
+        (default: ConcurrentReferenceUpdateException). Raises RejectedError, which the client gets as
+        AccessDeniedException, if the ref is protected or the repository is archived.
         """
         try:
             await refs.update(

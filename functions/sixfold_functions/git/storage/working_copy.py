@@ -101,7 +101,8 @@ class Checkout:
     def _measure(self, repository: Path, commit: str) -> _Contents:
         """Raises TooLargeError if the files of `commit` exceed the limits.
 
-        Directories count as well: a few tree objects that refer to each other repeatedly can expand to billions of directories.
+        Directories count as well: a few tree objects that refer to each other repeatedly can expand to billions of
+        directories.
         """
         argv = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
         environment, contents = command.build_serving_environment(repository, self._settings), _Contents()

@@ -194,8 +194,8 @@ class StreamingResponse:
     async def fail(self, status: int, message: str) -> None:
         """Sends an error status with a text that git shows to the user.
 
-        If the response has already started, it is left incomplete; the server then closes the connection, and git reports
-        that.
+        If the response has already started, it is left incomplete; the server then closes the connection, and git
+        reports that.
         """
         if self.started:
             log.warning("response aborted", action="git.aborted", error=message)

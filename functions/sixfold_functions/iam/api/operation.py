@@ -189,7 +189,8 @@ def paginate(
 ) -> dict[str, Any]:
     """Returns the page of `items` that the request's `Marker` and `MaxItems` select, sorted by name.
 
-    `member` is the name of the list in the response, and `format_item` formats one item. Raises AwsError (ValidationError).
+    `member` is the name of the list in the response, and `format_item` formats one item. Raises AwsError
+    (ValidationError).
     """
     page = paging.select_page(
         items.items(),

@@ -204,8 +204,8 @@ class AssumeRoleRequest(NamedTuple):
 class AssumeRoleCaller(NamedTuple):
     """The caller of AssumeRole.
 
-    `principals` are the names by which a trust policy can refer to the caller. `permits` is a function that evaluates the
-    caller's own policies.
+    `principals` are the names by which a trust policy can refer to the caller. `permits` is a function that evaluates
+    the caller's own policies.
     """
 
     arn: str

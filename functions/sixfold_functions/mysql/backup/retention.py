@@ -21,7 +21,7 @@ NEWEST_RETAINED = 2
 def find_obsolete(times_ms: Sequence[int], now_ms: int, retention_ms: int) -> list[int]:
     """Returns the indexes of the snapshots to delete. `times_ms` has the time of each, the oldest first.
 
-    The last snapshot before the retention period is kept, because a restore to the oldest time begins with it.
+    The last snapshot before the retention period is kept, because a restore to the oldest time starts with it.
     """
     base = max((index for index, at_ms in enumerate(times_ms) if at_ms <= now_ms - retention_ms), default=0)
     indexes = []
@@ -56,5 +56,5 @@ async def prune(process: Process, database: DatabaseDefined) -> None:
             await backup.release(clone)
     snapshots = await backup.all()
     for index in find_obsolete([snapshot.committed_ms for snapshot in snapshots], now_ms, retention_ms):
-        with contextlib.suppress(volumes.SnapshotError):  # a clone begins with it
+        with contextlib.suppress(volumes.SnapshotError):  # a clone starts with it
             await backup.delete(snapshots[index].lsn)

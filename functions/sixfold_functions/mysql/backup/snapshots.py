@@ -110,7 +110,7 @@ async def starts_empty(backup: volumes.Backup, database: DatabaseDefined) -> boo
     """Whether the database can be restored without a snapshot, from an empty server and the log in `backup`."""
     if database.external or (window := await backup.window()).first_lsn > 1:
         return False
-    # The log of a protected server begins with a run without transactions, also in a database restored from it.
+    # The log of a protected server starts with a run without transactions, also in a database restored from it.
     first_headers = [parse_header(record) async for _, record in backup.records(1, min(window.last_lsn, 1))]
     return not any(header.last and header.before == header.after for header in first_headers)
 

@@ -279,8 +279,8 @@ async def _complete_backup(process: Process, source: DatabaseDefined) -> None:
 async def _update_backup_until(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
     """Tries to update the backup of the database `source`, so that it can be restored to the time `at_ms`.
 
-    None means the latest time. Retries for up to `COMPLETE_TIMEOUT_S` seconds, because an idle volume confirms only every 3 s
-    that it has no new records.
+    None means the latest time. Retries for up to `COMPLETE_TIMEOUT_S` seconds, because an idle volume confirms only
+    every 3 s that it has no new records.
     """
     backup, deadline_s = volumes.Backup(process, source.volume), process.clock.monotonic() + COMPLETE_TIMEOUT_S
     if source.deleted or (at_ms is not None and not (await backup.window()).latest_ms < at_ms):

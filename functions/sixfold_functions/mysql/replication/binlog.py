@@ -58,7 +58,7 @@ def parse_gtid_event(event: bytes) -> Gtid:
 
 
 def is_standalone(event: bytes) -> bool:
-    """Whether the GTID event `event` begins a single statement, such as DDL."""
+    """Whether the GTID event `event` starts a single statement, such as DDL."""
     return bool(event[HEADER.size + 12] & STANDALONE)
 
 

@@ -48,8 +48,8 @@ DeliveryCallback = Callable[[str, EventBatch | PositionError], None]
 class BinlogServer:
     """Sends a database's transactions to MariaDB replicas, which must log in with a known user name and password.
 
-    It reports each batch of events and each PositionError, with the replica's user name, to the callback `on_delivery` that
-    the constructor gets.
+    It reports each batch of events and each PositionError, with the replica's user name, to the callback `on_delivery`
+    that the constructor gets.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """A database's transactions on its volume: the format of the records, and reading them from a GTID on.
 
 A *run* is a sequence of records with whole transactions. Most runs are one record. A large transaction takes several
-appends. If its recorder dies before the end, the next run begins, and readers drop the unfinished one.
+appends. If its recorder dies before the end, the next run starts, and readers drop the unfinished one.
 
 Each record has a plain header with the GTIDs before and after it, so a binary search finds any transaction. The events
 are encrypted before they reach the bus.
@@ -87,7 +87,7 @@ class Encoder:
 
 
 class EventBatch(NamedTuple):
-    """Durable binlog events in the order of commits. Each transaction begins with its GTID event."""
+    """Durable binlog events in the order of commits. Each transaction starts with its GTID event."""
 
     events: list[bytes]
     gtid: Gtid | None

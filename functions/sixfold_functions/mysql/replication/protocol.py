@@ -99,7 +99,7 @@ class Connection:
             raise ProtocolError(f"expected a packet of at most {self._payload_bytes_max:,} bytes, found {size:,}")
 
     def send(self, *payloads: bytes, first: bool = False) -> None:
-        """Queues `payloads` as packets. With `first`, they begin a new command: sequence numbers start at 0."""
+        """Queues `payloads` as packets. With `first`, they start a new command: sequence numbers start at 0."""
         sequence, packets = 0 if first else self._sequence, []
         for payload in payloads:
             for offset in range(0, len(payload) + 1, PACKET_BYTES_MAX):
@@ -125,7 +125,7 @@ class Connection:
         """Sends one statement. Returns the names of its columns; if it has any, call `next_row`. Raises SqlError."""
         self.send(bytes([COM_QUERY]) + statement.encode(), first=True)
         count = read_length(await self.read_packet(), 0)[0]
-        # A column's definition begins with its catalog, its schema, two names of its table, and its own name.
+        # A column's definition starts with its catalog, its schema, two names of its table, and its own name.
         names = [(_parse_fields(await self.read_packet(), 5)[4] or b"").decode(errors="replace") for _ in range(count)]
         if names:
             await self.read_packet()  # EOF

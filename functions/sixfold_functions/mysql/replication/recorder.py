@@ -27,7 +27,7 @@ SERVER_ID = 0xFFFFFFF6
 class BinlogAssembler:
     """Collects the primary's binlog stream into chunks to store, and prepares the acknowledgements to send back.
 
-    The stream begins after the transaction `gtid`. Does no I/O.
+    The stream starts after the transaction `gtid`. Does no I/O.
     """
 
     def __init__(self, gtid: Gtid) -> None:
@@ -113,7 +113,7 @@ class Recorder:
     async def append_marker(self) -> None:
         """Appends a record that contains no transaction to the volume.
 
-        In an empty volume, this record notes the GTID after which the stored binlog begins.
+        In an empty volume, this record notes the GTID after which the stored binlog starts.
         """
         await self._append(log.Encoder(self._keys, self.gtid), b"", self.gtid)
 

@@ -98,7 +98,7 @@ async def _connect(process: Process, database: DatabaseDefined, keys: Keys) -> p
 
 
 async def start_snapshot(primary: protocol.Connection) -> Gtid:
-    """Begins a consistent snapshot without locks. Returns the GTID of the last transaction that it sees."""
+    """Starts a consistent snapshot without locks. Returns the GTID of the last transaction that it sees."""
     await primary.execute(
         "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY"
     )

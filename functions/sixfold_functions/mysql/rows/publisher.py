@@ -49,7 +49,7 @@ class _TargetReached(Exception):  # noqa: N818 (no error)
 
 
 class _UnknownPrepareError(Exception):
-    """The PREPARE of an XA transaction is before the position at which reading began, so reading must begin earlier."""
+    """The PREPARE of an XA transaction is before the position at which reading started, so reading must start earlier."""
 
 
 class _Subscriber:

@@ -45,7 +45,7 @@ _WRITES = (
     ("POST", {"uploadId"}),
     ("DELETE", {"uploadId"}),
 )
-"""Method and query of PutObject, and of the calls that begin, continue, complete and abort a multipart upload."""
+"""Method and query of PutObject, and of the calls that start, continue, complete and abort a multipart upload."""
 _PART = re.compile(rb"<PartNumber>\s*([0-9]{1,5})\s*</PartNumber>")
 
 

@@ -33,7 +33,7 @@ VARIABLES_BYTES_MAX = 122_880
 USE_ACTION_TYPE = "sixfold:UseActionType"
 """The IAM action that the role of a `pipeline.yaml` needs to use a custom action.
 
-Without this check, anybody who can push could use every job worker.
+Without this check, anyone who can push could use every job worker.
 """
 _SALT_CHARS = 8
 

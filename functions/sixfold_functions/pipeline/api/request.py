@@ -43,8 +43,8 @@ _UNRECORDED = frozenset(
 class CodePipelineRequest(ApiRequest[catalog.Catalog]):
     """One call of CodePipeline's API, with its caller and the catalog of pipelines.
 
-    An operation must check the permission with the method `authorize` before it reveals anything. It makes changes with the
-    methods `commit` and `send`.
+    An operation must check the permission with the method `authorize` before it reveals anything. It makes changes with
+    the methods `commit` and `send`.
     """
 
     def __init__(self, context: ApiContext[catalog.Catalog], call: Call, pipeline_catalog: catalog.Catalog) -> None:

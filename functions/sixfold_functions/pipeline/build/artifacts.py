@@ -103,8 +103,8 @@ async def unpack(
 ) -> list[str]:
     """Creates the directory `target` with the files of an artifact. Raises ArtifactError.
 
-    If the artifact is a git commit, the directory is a working copy, and the result lists the submodules that stay empty.
-    The method `GitRepositories.checkout` explains the options `shared` and `submodules`.
+    If the artifact is a git commit, the directory is a working copy, and the result lists the submodules that stay
+    empty. The method `GitRepositories.checkout` explains the options `shared` and `submodules`.
     """
     with _translate_errors():
         if artifact.format == "git":

@@ -1,8 +1,8 @@
 """Runs builds as separate Unix users, one for each build, if this process is root.
 
 This applies to builds in a container and to builds without a sandbox. The user has no name and no privileges. It can
-read only what every local user can read, and it cannot access the data directory. The files of its build are in a separate
-directory below `/var/lib/sixfold-builds`. When the build ends, all its processes are killed.
+read only what every local user can read, and it cannot access the data directory. The files of its build are in a
+separate directory below `/var/lib/sixfold-builds`. When the build ends, all its processes are killed.
 
 Source: setpriv(1) of util-linux; kill(2) (process id -1); systemd, "Users, Groups, UIDs and GIDs" (special ranges).
 """

@@ -105,7 +105,8 @@ class Build:
     async def run(self, on_restart: Callable[[ActionReported], Awaitable[None]]) -> ActionReported:
         """Runs the build and returns its result. If the build has already finished, returns the stored result.
 
-        If an earlier run of the build was interrupted, the callback `on_restart` gets a progress report before the new run.
+        If an earlier run of the build was interrupted, the callback `on_restart` gets a progress report before the new
+        run.
         """
         directory = self._directory
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)

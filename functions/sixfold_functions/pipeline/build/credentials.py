@@ -1,8 +1,8 @@
 """Gives a build the credentials of its role, and access to the gateway even if it has no network.
 
 The credentials are in a file that AWS's SDKs read by `credential_process`. It is replaced after half of their lifetime,
-and deleted with the build's directory. If the build has a network of its own, the builder listens on the build's 127.0.0.1
-and passes each connection on to the gateway.
+and deleted with the build's directory. If the build has a network of its own, the builder listens on the build's
+127.0.0.1 and passes each connection on to the gateway.
 
 Source: AWS SDKs and Tools Reference Guide, "Process credential provider"; setns(2), ioctl_ns(2).
 """

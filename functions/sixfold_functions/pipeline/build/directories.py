@@ -1,8 +1,8 @@
 """Manages the directories of builds: where they are, how their size is measured, and when they are deleted.
 
 Each run has the directory `<data_dir>/pipeline/builds/<run>/` with the files `log`, `starts`, `tests.json` and
-`result.json`. During the build, the subdirectory `files/` holds the files that the build's commands can change. Nothing in
-`files/` is trusted: any path may be a link. A build with its own Unix user has these files in that user's directory.
+`result.json`. During the build, the subdirectory `files/` holds the files that the build's commands can change. Nothing
+in `files/` is trusted: any path may be a link. A build with its own Unix user has these files in that user's directory.
 """
 
 from __future__ import annotations

@@ -100,7 +100,7 @@ class _PruneState:
 async def _wait_until_ended(process: Process, work: Work, may_start: asyncio.Event) -> None:
     """Waits until the pipeline reports that this build was abandoned or has failed.
 
-    Sets `may_start` once the build may start. If the bus is unavailable, the build goes on.
+    Sets `may_start` once the build may start. If the bus is unavailable, the build continues.
     """
     bus, topic = process.require_bus(), PipelineProgressed.__event__.topic
     if clock.now_ms(process.clock) - work.started_at_ms < FRESH_S * 1000:

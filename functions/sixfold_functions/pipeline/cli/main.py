@@ -368,7 +368,7 @@ async def retry(
     follow: Follow = False,
     as_json: output.JsonOption = False,
 ) -> Result:
-    """Run the failed actions of a failed or stopped execution again, and go on from there.
+    """Run the failed actions of a failed or stopped execution again, and continue from there.
 
     Example:  sixfold pipeline retry web
     """

@@ -33,8 +33,8 @@ class PullRequestState(msgspec.Struct, frozen=True, kw_only=True):
 def classify_change(last_state: PullRequestState | None, reported: RemotePullRequest, digest: str) -> str | None:
     """Returns the kind of change to publish after a webhook has `reported` the state of a pull request.
 
-    `last_state` is the last known state. Returns "" if the pull request's commit and state have not changed, and None if the
-    webhook is outdated or repeated.
+    `last_state` is the last known state. Returns "" if the pull request's commit and state have not changed, and None
+    if the webhook is outdated or repeated.
     """
     if last_state is None:
         return reported.change

@@ -16,7 +16,8 @@ from sixfold.publisher import Publisher
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Returns the HTTP route that receives webhooks from GitHub and Bitbucket.
 
-    The route only publishes what has changed, and responds immediately. The function `pipeline.mirror` fetches the commits.
+    The route only publishes what has changed, and responds immediately. The function `pipeline.mirror` fetches the
+    commits.
     """
     process = gateway.process
     publisher = Publisher(process.require_bus(), source="/pipeline/connections", clock=process.clock)

@@ -1,7 +1,7 @@
 """Posts a commit status to GitHub or Bitbucket Cloud.
 
-Sources: GitHub's REST API, "Create a commit status" and "Rate limits"; Bitbucket Cloud's REST API, "Create a build status
-for a commit".
+Sources: GitHub's REST API, "Create a commit status" and "Rate limits"; Bitbucket Cloud's REST API, "Create a build
+status for a commit".
 """
 
 from __future__ import annotations

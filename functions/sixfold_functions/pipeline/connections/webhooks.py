@@ -1,7 +1,7 @@
 """Checks the signature of a webhook from GitHub or Bitbucket Cloud, and reads what has changed. Does no I/O.
 
-Sources: GitHub Docs, "Webhook events and payloads" and "Validating webhook deliveries"; Bitbucket Cloud's documentation,
-"Event payloads" and "Manage webhooks". Gitea sends GitHub's headers and payloads.
+Sources: GitHub Docs, "Webhook events and payloads" and "Validating webhook deliveries"; Bitbucket Cloud's
+documentation, "Event payloads" and "Manage webhooks". Gitea sends GitHub's headers and payloads.
 """
 
 from __future__ import annotations

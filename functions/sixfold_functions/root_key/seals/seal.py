@@ -2,10 +2,14 @@
 
 A new seal object is closed. All kinds of seals fulfil these rules, which are tested by one suite:
 
-- `open` uses the secret that this kind needs from an `UnsealSecret`. It has no effect if the seal is open. It raises SealedError if the secret is missing. A wrong secret gives RootKeyError, in `open` or at the latest in `unwrap`.
-- `wrap` returns different bytes each time. `unwrap` needs the same additional data. It raises RootKeyError both for a wrong key and for modified bytes. If the seal is closed, both raise SealedError without blocking.
-- `rotate` creates an open seal of the same kind with a new root key. The old seal keeps working until the root key file is replaced, so a crash in between leaves an unused key but never loses one.
-- `parameters` returns the parameters that must be stored in the root key file. Only those of a key file contain the key.
+- `open` uses the secret that this kind needs from an `UnsealSecret`. It has no effect if the seal is open. It raises
+  SealedError if the secret is missing. A wrong secret gives RootKeyError, in `open` or at the latest in `unwrap`.
+- `wrap` returns different bytes each time. `unwrap` needs the same additional data. It raises RootKeyError both for a
+  wrong key and for modified bytes. If the seal is closed, both raise SealedError without blocking.
+- `rotate` creates an open seal of the same kind with a new root key. The old seal keeps working until the root key file
+  is replaced, so a crash in between leaves an unused key but never loses one.
+- `parameters` returns the parameters that must be stored in the root key file. Only those of a key file contain the
+  key.
 - `shared_secret` returns a secret with which other processes of the same user can open the seal.
 - `status` never contains a secret.
 """

@@ -156,7 +156,7 @@ class Archive:
 
     @property
     def first_epoch(self) -> int:
-        """The first writer epoch after the restore that began this branch of the backup's history; 0 without a restore.
+        """The first writer epoch after the restore that started this branch of the backup's history; 0 without a restore.
 
         A volume with a lower epoch is from before the restore, and may no longer write to the backup.
         """
@@ -476,7 +476,7 @@ class Archive:
     def find_point(self, at_ms: int) -> restore_plan.RestorePoint:
         """Returns the position of the last record of the last append that was committed at or before `at_ms`.
 
-        The position has the LSN 0 if the backup begins after that time. Raises ObjectDamagedError.
+        The position has the LSN 0 if the backup starts after that time. Raises ObjectDamagedError.
         """
         for backup_object in reversed(
             [backup_object for backup_object in self.chain.objects if backup_object.first_ms <= at_ms]
@@ -488,7 +488,7 @@ class Archive:
 
 
 # Clones read shared records from this backup, so it must be kept as long as they exist. `clones/NAME` lists them,
-# and contains the LSN of the snapshot with which the clone begins.
+# and contains the LSN of the snapshot with which the clone starts.
 
 CLONES = "clones/"
 

@@ -2,8 +2,8 @@
 
 An object's name contains its first and last LSN and the times of their commits, with 20 digits each. So a listing is in
 the order of LSNs. Objects never change. Several objects may contain the same records, because two processes may back up
-one volume, and small objects are merged into larger ones. The function `build_chain` selects objects that together have every
-record.
+one volume, and small objects are merged into larger ones. The function `build_chain` selects objects that together have
+every record.
 """
 
 from __future__ import annotations
@@ -272,8 +272,8 @@ def plan_merges(
 ) -> list[Merge]:
     """Plans which adjacent objects of a backup to merge now.
 
-    Objects are merged if they belong to the same time window, such as an hour, and that window has ended. `object_chain` lists
-    the backup's objects. `latest` is the latest time to which the backup can be restored.
+    Objects are merged if they belong to the same time window, such as an hour, and that window has ended.
+    `object_chain` lists the backup's objects. `latest` is the latest time to which the backup can be restored.
     """
     for rule, until_ms in [(TOP_RULE, latest - retention_ms), *((rule, latest) for rule in reversed(MERGE_RULES))]:
         merges = list(_plan_merges_for_rule(object_chain.objects, rule, until_ms, bytes_max))

@@ -2,9 +2,9 @@
 
 `VOLUME/keys/<id>` is JSON. All keys of a backup are decrypted when it is opened, so KMS is not needed while records are
 backed up or restored. If SIXFOLD_VOLUME_KMS_KEY is set, the backup service creates the first key. Older objects stay
-unencrypted until they are merged. `rotate` adds a new current key, which running processes find within `POLL_INTERVAL_S`. Old
-keys stay in the store, because a process that does not know the new key yet may still write with the old one. They are
-useless once KMS no longer decrypts them.
+unencrypted until they are merged. `rotate` adds a new current key, which running processes find within
+`POLL_INTERVAL_S`. Old keys stay in the store, because a process that does not know the new key yet may still write with
+the old one. They are useless once KMS no longer decrypts them.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class StoredKey(msgspec.Struct, frozen=True, kw_only=True):
 async def unlock(process: Process, archive: Archive, settings: KeySettings, *, create_if_missing: bool = False) -> None:
     """Loads the data keys of the backup `archive` and decrypts them with KMS.
 
-    If the backup has no data key yet, creates one, but only if `create_if_missing` is True and a KMS key is set in `settings`.
-    Waits while KMS is unavailable. Raises StoreError, KeyAccessDeniedError or BackupKeyError.
+    If the backup has no data key yet, creates one, but only if `create_if_missing` is True and a KMS key is set in
+    `settings`. Waits while KMS is unavailable. Raises StoreError, KeyAccessDeniedError or BackupKeyError.
     """
     stored_keys = await asyncio.to_thread(_read_stored_keys, archive)
     if not stored_keys and not (create_if_missing and settings.kms_key):

@@ -164,7 +164,7 @@ def blocks_offset(head: ObjectHead) -> int:
 
 
 def parse_head_end(data: bytes, location: str) -> int:
-    """Returns the byte position at which the header ends in the backup object that begins with `data`.
+    """Returns the byte position at which the header ends in the backup object that starts with `data`.
 
     Raises ObjectDamagedError. `location` names the object in the error message.
     """
@@ -185,10 +185,10 @@ def parse_head_end(data: bytes, location: str) -> int:
 def parse_head(
     data: bytes, location: str, *, backup_object: BackupObject | None = None, volume: str | None = None
 ) -> ObjectHead:
-    """Decodes and checks the header of the backup object that begins with `data`.
+    """Decodes and checks the header of the backup object that starts with `data`.
 
-    Raises ObjectDamagedError if the header is damaged, or does not match `backup_object` or `volume`. `location` names the object
-    in the error message.
+    Raises ObjectDamagedError if the header is damaged, or does not match `backup_object` or `volume`. `location` names
+    the object in the error message.
     """
     end = parse_head_end(data, location)
     head_json = data[PRELUDE_BYTES:end]

@@ -44,7 +44,7 @@ from sixfold_functions.volume.storage.node import StorageNode
 
 # Creates the logs of a new volume's nodes from a backup: all on one machine together, or only a node's own.
 # A log is created in a temporary directory next to its final one and renamed when it is complete. So a node has either all
-# records that its volume begins with, or no log.
+# records that its volume starts with, or no log.
 
 GROUP_BYTES = 8 * 1024 * 1024
 """Size of the groups of records that share one frame and one fsync, as in a running node."""
@@ -100,9 +100,9 @@ def build_logs(
 ) -> None:
     """Creates the logs of a new volume's nodes from a backup. Existing files in the directories are lost.
 
-    `directories` has the directories by node name. With a `keyring`, the log is encrypted; then there must be only one directory.
-    `progress` is called with the last restored LSN. Raises RestoreError, StoreError, ObjectDamagedError and the segment
-    log's errors. After an error, none of the directories exists, except those that were already complete.
+    `directories` has the directories by node name. With a `keyring`, the log is encrypted; then there must be only one
+    directory. `progress` is called with the last restored LSN. Raises RestoreError, StoreError, ObjectDamagedError and
+    the segment log's errors. After an error, none of the directories exists, except those that were already complete.
     """
     builders: list[_LogBuilder] = []
     try:
@@ -391,8 +391,9 @@ async def _transfer_snapshot(
 ) -> None:
     """Puts the snapshot from which a restored volume starts into that volume's own backup.
 
-    The argument `archive` is the backup of the source volume. If the restored volume is a clone, it gets only a reference
-    to the snapshot, and is registered in the source's backup. Raises RestoreError if a volume has had the new name.
+    The argument `archive` is the backup of the source volume. If the restored volume is a clone, it gets only a
+    reference to the snapshot, and is registered in the source's backup. Raises RestoreError if a volume has had the new
+    name.
     """
     base = await asyncio.to_thread(find_base_snapshot, archive, origin.last_lsn)
     if (base.first_lsn if base else 1) != origin.first_lsn:
@@ -445,7 +446,7 @@ async def _transfer_snapshot(
 def _register(archive: Archive, origin: VolumeRestored, base: snapshots.Snapshot | None) -> None:
     """Registers a clone in `archive`, the source volume's backup. This protects the snapshot and records the clone needs.
 
-    Raises RestoreError if another process has already begun to delete that data.
+    Raises RestoreError if another process has already started to delete that data.
     """
     is_new = origin.volume not in list_clones(archive)
     register_clone(archive, origin.volume, base.lsn if base else 0)
@@ -473,7 +474,7 @@ async def create_volume(
     """Creates `volume` from the backup `archive`. If `data_dir` is given, also creates the logs of its six nodes there.
 
     The new volume is restored to `lsn` if that is given, else to the time `at_ms`, else to the end of the backup. It
-    begins with the newest snapshot up to that point. If `shared` is true, the volume is a clone, which reads the
+    starts with the newest snapshot up to that point. If `shared` is true, the volume is a clone, which reads the
     snapshot and the records from the backup. Otherwise they are copied; for an encrypted backup, the callback `unlock`
     must load the keys.
 

@@ -55,7 +55,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     holder: str
     """The volume whose backup has the parts. For the first snapshot of a clone, that is its source."""
     upload: str
-    """Directory of the parts: the time at which the upload began, and a random tag."""
+    """Directory of the parts: the time at which the upload started, and a random tag."""
     parts: int = 0
 
     @property

@@ -64,9 +64,9 @@ def back_up_volumes(
 ) -> None:
     """Makes all volumes of the system in `data_dir` back up to `url` from now on, each one below `url/NAME/`.
 
-    If `copy_existing` is true, the existing backups and snapshots are copied there first. Otherwise volumes may still depend
-    on the old location. The system does not have to run. A running service `volume.backup` switches within 15 s, unless
-    it was started with `--to`. `url` should be a directory or prefix that only the volumes use.
+    If `copy_existing` is true, the existing backups and snapshots are copied there first. Otherwise volumes may still
+    depend on the old location. The system does not have to run. A running service `volume.backup` switches within 15 s,
+    unless it was started with `--to`. `url` should be a directory or prefix that only the volumes use.
 
     This call blocks. It raises SixfoldError and OSError; call it again after an error.
     """

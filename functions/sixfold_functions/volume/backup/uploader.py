@@ -229,8 +229,8 @@ class BackupService:
     ) -> None:
         """Backs up the volume continuously. Raises OtherVolumeError.
 
-        Ends when `stopping` is set, or when `has_moved` reports that the backup's location has changed. `former_urls` has the
-        URLs of earlier locations. The nodes keep records for them until this backup has reported its progress.
+        Ends when `stopping` is set, or when `has_moved` reports that the backup's location has changed. `former_urls`
+        has the URLs of earlier locations. The nodes keep records for them until this backup has reported its progress.
         """
         self._is_continuous, self._has_moved, self._former_urls = True, has_moved, former_urls
         async with self._node_client, self._members:

@@ -135,7 +135,7 @@ def verify(archive: Archive, *, decrypt: bool = True) -> VerificationReport:
 def _read_objects(archive: Archive) -> Iterator[tuple[BackupObject, bytes]]:
     """Yields each object of the backup `archive` once with its content, also those of abandoned timelines.
 
-    If an object was merged since the last listing, lists the backup again and goes on with the new objects.
+    If an object was merged since the last listing, lists the backup again and continues with the new objects.
     """
     visited: set[BackupObject] = set()
     for attempt in range(READ_ATTEMPTS_MAX):

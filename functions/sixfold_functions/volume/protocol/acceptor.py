@@ -2,7 +2,7 @@
 
 `epoch` is the newest epoch that the node knows. It accepts records only from the writer of that epoch. `log_epoch` is
 the epoch whose log the node's records are a prefix of. After a new epoch starts, the two differ until the node holds
-all records that the new epoch began with. Only then do its acknowledgements count for the new writer and for later
+all records that the new epoch started with. Only then do its acknowledgements count for the new writer and for later
 recoveries. Comparing only the epoch of the last record would not be safe: a recovery could choose a node that has a
 newer epoch but lacks durable records (see Raft and Neon).
 
@@ -84,8 +84,8 @@ def to_entry(event: VolumeRedoBatch, location: P) -> LogEntry[P]:
 class Acceptor(Generic[P]):
     """State machine of one storage node.
 
-    The method `apply` applies an event from the writer, and returns whether the event must be stored on disk. The method
-    `acknowledgement` returns the message that the node must send to the writer.
+    The method `apply` applies an event from the writer, and returns whether the event must be stored on disk. The
+    method `acknowledgement` returns the message that the node must send to the writer.
     """
 
     def __init__(self, volume: str, node: str) -> None:
@@ -105,7 +105,7 @@ class Acceptor(Generic[P]):
         self._epoch_start_lsn: int | None = None
         """Last LSN that `epoch` took over from earlier epochs; None until the epoch's truncation was read."""
         self.epoch_start: VolumeLogTruncated | None = None
-        """The truncation that began `epoch`, to send to nodes that did not receive it. None until it was read."""
+        """The truncation that started `epoch`, to send to nodes that did not receive it. None until it was read."""
         self._joining = 0
         """Incarnation in which the node started without a log; 0 if its acknowledgements count."""
         self._admitted_lsn: int | None = None
@@ -166,7 +166,7 @@ class Acceptor(Generic[P]):
         if event.volume != self.volume or event.epoch < self.epoch:
             return False  # another volume, or the writer of an older epoch
         if isinstance(event, VolumeRestored) and self.epoch:
-            return False  # only a new volume can begin from a backup
+            return False  # only a new volume can start from a backup
         changed = event.epoch > self.epoch
         if isinstance(event, VolumeLogTruncated) and self._removes_durable_records(event):
             self.last_truncation = event
@@ -313,7 +313,7 @@ class Acceptor(Generic[P]):
 
     @property
     def knows_epoch_start(self) -> bool:
-        """Whether the node knows at which LSN its current epoch began.
+        """Whether the node knows at which LSN its current epoch started.
 
         Until the node knows this LSN, the gaps in its log cannot be repaired.
         """

@@ -56,7 +56,7 @@ class LogSummary(NamedTuple):
     """Offset up to which the node has read its partition."""
     epoch: int
     knows_epoch_start: bool
-    """Whether it knows at which LSN `epoch` began."""
+    """Whether it knows at which LSN `epoch` started."""
     reached_lsn: int
     """Last LSN that it has without a gap."""
     missing_last_lsn: int
@@ -69,7 +69,7 @@ class LogSummary(NamedTuple):
 
     @property
     def has_gap(self) -> bool:
-        """Whether the node has a known gap in its log, or does not know at which LSN its epoch began."""
+        """Whether the node has a known gap in its log, or does not know at which LSN its epoch started."""
         return self.missing_last_lsn > 0 or not self.knows_epoch_start
 
     def progress(self) -> tuple[int, bool, int]:
@@ -97,7 +97,7 @@ def summarize(acceptor: Acceptor[Any], position: int) -> LogSummary:
 
 
 def epoch_start_event(reply: VolumeReadReplied) -> VolumeLogTruncated | None:
-    """Builds the event that says at which LSN another storage node's epoch began. `reply` is a reply from that node.
+    """Builds the event that says at which LSN another storage node's epoch started. `reply` is a reply from that node.
 
     Returns None if the reply does not have this LSN.
     """
@@ -115,8 +115,8 @@ def epoch_start_event(reply: VolumeReadReplied) -> VolumeLogTruncated | None:
 def is_trusted_peer(peer: VolumeNodeAcknowledged, summary: LogSummary) -> bool:
     """Whether this storage node can trust the records of another node.
 
-    `summary` is this node's state, and `peer` is an acknowledgement from the other node. The other node's epoch must not
-    be older than this node's. The other node must also have all records up to the start of its own epoch.
+    `summary` is this node's state, and `peer` is an acknowledgement from the other node. The other node's epoch must
+    not be older than this node's. The other node must also have all records up to the start of its own epoch.
     """
     return peer.log_epoch == peer.epoch >= summary.epoch
 
@@ -124,8 +124,8 @@ def is_trusted_peer(peer: VolumeNodeAcknowledged, summary: LogSummary) -> bool:
 def events_from_reply(reply: VolumeReadReplied, batches: Iterable[VolumeRedoBatch], summary: LogSummary) -> list[Redo]:
     """Converts another node's reply to events that this node can apply as if the writer had sent them.
 
-    `summary` is this node's state. Returns no events if the other node is in an older epoch, or lacks records from before
-    the start of its own epoch.
+    `summary` is this node's state. Returns no events if the other node is in an older epoch, or lacks records from
+    before the start of its own epoch.
     """
     peer = reply.status
     if not is_trusted_peer(peer, summary):

@@ -1,12 +1,13 @@
 """Members of a volume, and the replacement of a node in two reversible steps.
 
-1. `start_replacement`: two sets of six nodes count, the old one and the one with the new node. Every quorum is needed in both.
+1. `start_replacement`: two sets of six nodes count, the old one and the one with the new node. Every quorum is needed
+   in both.
 2. `finish_replacement` keeps only the new set; `undo_replacement` keeps only the old one.
 
 A version is *committed* once a write quorum of each counting set has stored it and holds all durable records. The
-counting sets are its own sets and those of the previous version. Once it is committed, the previous sets no longer count
-and the next version may begin. So every read quorum of one version shares a node with every write quorum of the next. A
-writer that starts with an old membership learns of the next one from a read quorum, and so on up to the newest.
+counting sets are its own sets and those of the previous version. Once it is committed, the previous sets no longer
+count and the next version may start. So every read quorum of one version shares a node with every write quorum of the
+next. A writer that starts with an old membership learns of the next one from a read quorum, and so on up to the newest.
 
 Memberships are fenced by the writer's epoch, like records. Two writers may publish the same version if the first one
 reached too few nodes. Then the one with the later epoch counts, as for records with the same LSN. Sources: Verbitski et

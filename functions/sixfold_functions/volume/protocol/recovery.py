@@ -5,12 +5,12 @@
    still being repaired do not count.) The writer may have started with an old membership. If a node reports a newer
    one, the writer reads it from that node and starts the epoch on its members too. It continues until three nodes of
    each counting set have reported no newer membership.
-2. COLLECTING_STATUS: the writer waits a short time for the other nodes, so that it has to send fewer records again. If one of
-   the three nodes loses its log in this time, the writer waits for another one.
-3. TRUNCATING: the node with the highest (log epoch, SCL) becomes the source. The epoch begins at its last consistency
+2. COLLECTING_STATUS: the writer waits a short time for the other nodes, so that it has to send fewer records again. If
+   one of the three nodes loses its log in this time, the writer waits for another one.
+3. TRUNCATING: the node with the highest (log epoch, SCL) becomes the source. The epoch starts at its last consistency
    point, and all records above are truncated in all partitions.
 4. CATCHING_UP: nodes that lack records below that point get them from the source.
-5. ESTABLISHED: four nodes hold everything that the epoch began with. Appends begin.
+5. ESTABLISHED: four nodes hold everything that the epoch started with. Appends start.
 
 A recovery can be stopped and started again with a higher epoch at any point, because it removes no durable records.
 SUPERSEDED is the final state: a newer writer took over after this one was established. Sources: Aurora, SIGMOD 2017,
@@ -170,7 +170,8 @@ class Recovery:
     def update_membership(self, membership: Membership, now: float) -> bool:
         """Switches to `membership`, a set of storage nodes, if it is newer than the known set. Returns True if so.
 
-        It switches only in the states BUMPING and COLLECTING_STATUS. The new nodes must then also enter this recovery's epoch.
+        It switches only in the states BUMPING and COLLECTING_STATUS. The new nodes must then also enter this recovery's
+        epoch.
         """
         if membership.key <= self.membership.key or (self.state, RecoveryEvent.MEMBERSHIP_UPDATED) not in TRANSITIONS:
             return False

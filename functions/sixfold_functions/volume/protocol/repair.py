@@ -32,7 +32,7 @@ class RepairAction(NamedTuple):
     """First of the missing records to send; 0 if none are to be sent."""
     last_lsn: int = 0
     truncation: bool = False
-    """Whether to send the truncation that began the epoch first, because the node has not read it or has to reply to
+    """Whether to send the truncation that started the epoch first, because the node has not read it or has to reply to
     it."""
     admission: bool = False
     """Whether to tell the node the last LSN of the volume. The node had lost its log and has caught up, and counts

@@ -4,10 +4,10 @@ Two rules come from Aurora: nothing above the durable LSN is applied, and record
 applied together.
 
 A replica receives redo batches, which may be lost, repeated or out of order, and announcements of the durable LSN. Each
-announcement names its epoch. A batch belongs to the log of the epoch in which it was sent, and every later epoch begins
+announcement names its epoch. A batch belongs to the log of the epoch in which it was sent, and every later epoch starts
 with all records that were durable before. So the replica follows the newest epoch that it knows and holds only batches
 of that epoch's log. It returns batches once an announcement of this or an older epoch covers them, because no recovery
-can remove those. When a newer epoch begins, all batches that are not covered yet are dropped, because the recovery may
+can remove those. When a newer epoch starts, all batches that are not covered yet are dropped, because the recovery may
 have removed them. (The new epoch's truncation says which batches stay, but not that they are durable: the recovery may
 not complete.)
 
@@ -78,8 +78,8 @@ class LagMeter:
 BUFFERED_RECORDS_MAX = 200_000
 BUFFERED_BYTES_MAX = 134_217_728
 """Maximum number of records and bytes that a replica holds until they can be applied. It is twice what a writer has in
-flight at most (`WriterLimits.ahead_records_max`, `window_bytes_max`). One half is for records above the writer's durable LSN.
-The other half is for durable records that wait for an announcement or for a missing batch."""
+flight at most (`WriterLimits.ahead_records_max`, `window_bytes_max`). One half is for records above the writer's
+durable LSN. The other half is for durable records that wait for an announcement or for a missing batch."""
 
 
 class ConsistencyPoint(NamedTuple):
@@ -97,8 +97,8 @@ class ConsistencyPoint(NamedTuple):
 class Replica:
     """Decides which records a read replica may apply. It does no I/O.
 
-    The caller passes in the writer's batches and the announcements of the durable LSN. The method `pop_applicable` returns
-    the durable records in order, each of them once.
+    The caller passes in the writer's batches and the announcements of the durable LSN. The method `pop_applicable`
+    returns the durable records in order, each of them once.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class Replica:
     ) -> None:
         """Creates the protocol's state for a replica that has already applied all records up to `start_lsn`.
 
-        If `start_lsn` is in the middle of an append, the replica begins with the remaining records of that append.
+        If `start_lsn` is in the middle of an append, the replica starts with the remaining records of that append.
         `buffered_records_max` and `buffered_bytes_max` limit the records that wait in memory until they can be applied.
         """
         self.volume = volume

@@ -1,7 +1,7 @@
 """The writer's state: assigns LSNs, forms batches and limits the records that are not durable yet.
 
 Waiting appends are combined into one batch. The end of each append is a consistency point. An append is split only if
-it does not fit into an empty batch. It then begins a batch, and later appends may share its last one.
+it does not fit into an empty batch. It then starts a batch, and later appends may share its last one.
 """
 
 from __future__ import annotations

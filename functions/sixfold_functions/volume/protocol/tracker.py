@@ -137,7 +137,7 @@ class QuorumTracker:
         return sorted(node for node, ack in self.acks.items() if ack.joining)
 
     def is_established(self) -> bool:
-        """Whether appends can begin: a write quorum has all records that the writer took over from earlier epochs."""
+        """Whether appends can start: a write quorum has all records that the writer took over from earlier epochs."""
         return self.quorum.is_write_quorum(self.voting_acks(), self._sets)
 
     def newest_ack(self) -> VolumeNodeAcknowledged | None:

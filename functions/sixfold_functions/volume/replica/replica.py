@@ -525,7 +525,7 @@ class VolumeReplica:
                     if inspect.isawaitable(outcome):
                         await outcome
                 except Exception as error:
-                    self._fail(error)  # at once, so that no other task goes on with later records
+                    self._fail(error)  # at once, so that no other task continues with later records
                     raise
                 self._applied_lsn = point.last_lsn
                 self.core.lag.on_applied(point.last_lsn, self.clock.now() * 1000)

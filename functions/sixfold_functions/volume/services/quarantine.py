@@ -34,10 +34,10 @@ async def quarantine(
 ) -> Path:
     """Moves the directory of the node `node` aside, because its log cannot be opened. Returns the new path.
 
-    `damage` is the error that opening the log raised. The directory is never deleted. The node then starts with an empty
-    log and gets all records from the other nodes. It may have acknowledged records that it no longer has, so it does
-    not count for the quorum until it has caught up. A node that does not start would not count either, so the volume
-    loses nothing.
+    `damage` is the error that opening the log raised. The directory is never deleted. The node then starts with an
+    empty log and gets all records from the other nodes. It may have acknowledged records that it no longer has, so it
+    does not count for the quorum until it has caught up. A node that does not start would not count either, so the
+    volume loses nothing.
 
     In two cases an operator must decide, because the volume may be close to losing data. If fewer than four of the
     other nodes count, this directory may be needed. If the node's directory was moved aside before, its disk should be

@@ -103,7 +103,7 @@ async def run_storage(process: Process) -> None:
             )
         node = create_node()
         node.open(clocks.now_ms(process.clock))
-        node.join()  # wherever its partition begins, because it may have acknowledged records that are in neither
+        node.join()  # wherever its partition starts, because it may have acknowledged records that are in neither
     try:
         if origin is not None and node.acceptor.epoch:
             node.shared.check(origin)
@@ -144,7 +144,7 @@ async def _restore_first_records(
     """Fills the log of a new storage node from a backup, when the node's volume is a restored volume or a clone.
 
     Does nothing if the node already has a log. `has_run` says whether the volume has had a writer; only then may the
-    node begin without records that the backup has deleted. Raises KeyAccessDeniedError and the errors of the function
+    node start without records that the backup has deleted. Raises KeyAccessDeniedError and the errors of the function
     `restore.build_logs`.
     """
     volume, registry = origin.volume, process.registry

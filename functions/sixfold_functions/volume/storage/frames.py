@@ -52,7 +52,7 @@ class EntryKind(enum.IntEnum):
     TRUNCATION = 6
     ADMISSION = 7
     JOINING = 8
-    """The node found no log, and its partition no longer begins with the first record."""
+    """The node found no log, and its partition no longer starts with the first record."""
     CHECKPOINT = 9
     """The complete state at the start of a segment, so that no earlier segment needs to be read."""
     SEALED = 10

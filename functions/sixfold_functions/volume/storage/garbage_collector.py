@@ -107,7 +107,7 @@ class GarbageCollector:
         self._delete_before(self._log.newest, checkpoint.node.prefix.floor.last_lsn, checkpoint)
 
     def end(self) -> LogEnd:
-        """Returns the position after the last deleted record, which is where this node's log begins.
+        """Returns the position after the last deleted record, which is where this node's log starts.
 
         Another node can start a new log from this position. Raises LogDamagedError.
         """
@@ -122,7 +122,7 @@ class GarbageCollector:
         return end
 
     def _delete_before(self, segment: int, compacted_lsn: int, checkpoint: replay.Checkpoint) -> None:
-        """Deletes all segments before `segment`, so that the log begins with that segment.
+        """Deletes all segments before `segment`, so that the log starts with that segment.
 
         `checkpoint` is the checkpoint at the start of that segment. `compacted_lsn` is the last LSN that counts as
         deleted.

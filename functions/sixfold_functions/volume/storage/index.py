@@ -7,7 +7,7 @@ synced before a checkpoint counts its rows. Later rows are cut off at the next s
 damaged, it is rebuilt by reading all segments.
 
 Rows are numbered from the volume's first batch on. When the first rows are deleted with their segments, a new file is
-written. It begins with a row of LSN 0 that contains the number of deleted rows (as its position) and their last LSN.
+written. It starts with a row of LSN 0 that contains the number of deleted rows (as its position) and their last LSN.
 The new file is synced and renamed to the old name.
 """
 

@@ -97,7 +97,7 @@ def _records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) 
 
 
 def with_epoch_start(reply: VolumeReadReplied, epoch_start: VolumeLogTruncated | None) -> VolumeReadReplied:
-    """Adds to the read reply `reply` the LSN at which the storage node's current epoch began.
+    """Adds to the read reply `reply` the LSN at which the storage node's current epoch started.
 
     The LSN comes from the event `epoch_start`. If that is None, the reply is returned unchanged.
     """
@@ -227,7 +227,7 @@ class StorageNode:
         self._index_released()
 
     def _encode_checkpoint(self) -> bytes:
-        """Encodes the node's state as JSON. Each new segment file begins with it, so a restart can skip older files."""
+        """Encodes the node's state as JSON. Each new segment file starts with it, so a restart can skip older files."""
         if not self.acceptor.incarnation:
             return b""  # the first segment has none
         self._index_released()
@@ -375,7 +375,7 @@ class StorageNode:
         )
 
     def _with_floor(self, reply: VolumeReadReplied) -> VolumeReadReplied:
-        """Returns the read reply `reply` with added fields that say where this node's log begins.
+        """Returns the read reply `reply` with added fields that say where this node's log starts.
 
         If the log is damaged at its beginning, returns the reply unchanged.
         """

@@ -55,8 +55,8 @@ class Replay:
     def run(self, *, from_start: bool) -> bool:
         """Reads the node's log from the newest checkpoint on, or from the start if `from_start` is true. Raises LogError.
 
-        Returns False if the newest checkpoint is not usable. In that case, call this method again with `from_start=True`;
-        that call returns True or raises.
+        Returns False if the newest checkpoint is not usable. In that case, call this method again with
+        `from_start=True`; that call returns True or raises.
         """
         has_started = False
         for location, frame in self._log.replay(from_start=from_start):
@@ -132,7 +132,7 @@ class Replay:
     def _on_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Handles a checkpoint that is found in the middle of the log while the log is replayed.
 
-        The checkpoint's state is loaded only if a new log begins there, or if damaged entries before it were skipped.
+        The checkpoint's state is loaded only if a new log starts there, or if damaged entries before it were skipped.
         """
         if checkpoint.is_reset:
             self._restore(checkpoint)

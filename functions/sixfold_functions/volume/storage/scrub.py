@@ -43,7 +43,7 @@ class ScrubPosition(msgspec.Struct, frozen=True):
     segment: int = 1
     row: int = 0
     started_at_ms: int = 0
-    """When the pass began. The next one begins a day later."""
+    """When the pass started. The next one starts a day later."""
 
 
 def load_position(repair: SegmentRepair) -> ScrubPosition:
@@ -386,7 +386,7 @@ class Scrubber:
         If files of the log are missing, it logs an error and checks nothing.
         """
         self._missing = self._repair.log.missing()
-        if self._missing:  # the rest is not checked, because the node must begin with a new log
+        if self._missing:  # the rest is not checked, because the node must start with a new log
             self._log.error("files of the log are missing", action="volume.node.damaged", segments=self._missing)
             return
         yield from scrub.steps()

@@ -1,6 +1,6 @@
 """Segment log of a storage node: files of frames. Each frame is fsynced before it is acknowledged.
 
-A segment begins with a checkpoint of the complete state, and a full segment ends with a seal. So opening the log reads
+A segment starts with a checkpoint of the complete state, and a full segment ends with a seal. So opening the log reads
 only the newest segment. Earlier ones are only checked for existence and their seal. A torn frame at the end of the last
 file is cut off. The cut is synced before the next append, because later frames would otherwise be unreadable after a
 restart. An invalid frame anywhere else is damage: acknowledged records are lost, so the log raises an error. Damage in
@@ -127,7 +127,8 @@ class SegmentLog:
     def replay(self, *, from_start: bool = False) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         """Yields the log's frames with their locations, from the newest checkpoint on, or all if `from_start` is true.
 
-        Frames can be appended only after this replay. If the newest checkpoint is not usable, replay with `from_start=True`.
+        Frames can be appended only after this replay. If the newest checkpoint is not usable, replay with
+        `from_start=True`.
         """
         self._disk.make_directory(self._directory)
         numbers = [number for number in self._segments.numbers() if number >= self.first]
@@ -150,7 +151,7 @@ class SegmentLog:
             yield from self._read_segment(segment)
 
     def read_checkpoint(self, segment: int) -> bytes | None:
-        """Returns the encoded node state with which `segment` begins; None if it has none or it is damaged."""
+        """Returns the encoded node state with which `segment` starts; None if it has none or it is damaged."""
         head = self._read_first_frame(segment)
         entries = head.entries if head is not None else ()
         return next((entry.data for entry in entries if entry.kind is frames.EntryKind.CHECKPOINT), None)

@@ -54,8 +54,8 @@ class _NodeQueue:
 class PartitionSender:
     """Publishes the writer's encoded events to the bus partitions of the storage nodes, one partition per node.
 
-    The method `has_capacity` says whether more may be sent now. The callback `on_capacity` is called when sending may be
-    possible again.
+    The method `has_capacity` says whether more may be sent now. The callback `on_capacity` is called when sending may
+    be possible again.
     """
 
     def __init__(self, channel: Channel, topic: str, key: bytes, *, clock: clocks.Clock) -> None:
@@ -324,7 +324,7 @@ class RedoSender:
         )
 
     def build_truncation(self, ahead_records_max: int) -> VolumeLogTruncated:
-        """Creates the event that begins this writer's epoch. It tells the nodes where to truncate their logs."""
+        """Creates the event that starts this writer's epoch. It tells the nodes where to truncate their logs."""
         epoch_start = self._recovery.epoch_start
         assert epoch_start is not None
         return VolumeLogTruncated(

@@ -86,7 +86,7 @@ class Takeover:
         return recovery.state is RecoveryState.TRUNCATING
 
     def _truncate(self) -> None:
-        """Tells all nodes where the new epoch begins, so that they drop later records. Also sends them the membership."""
+        """Tells all nodes where the new epoch starts, so that they drop later records. Also sends them the membership."""
         self.redo.send(self.redo.build_truncation(self.ahead_records_max))
         self.recovery.on_truncation_sent()
         self.members.adopt()

@@ -208,8 +208,8 @@ class PendingFetches:
     def wake(self, last_batches: Mapping[int, protocol.StoredBatch]) -> None:
         """Answers the waiting fetch requests for partitions that have new records.
 
-        `last_batches` has the newest batch of each such partition. Most fetches need only this batch, so they are answered
-        without reading the file.
+        `last_batches` has the newest batch of each such partition. Most fetches need only this batch, so they are
+        answered without reading the file.
         """
         for partition, last_batch in last_batches.items():
             for key in list(self._by_partition.get(partition, ())):

@@ -41,7 +41,7 @@ class TopicCache:
         self._partitions_by_id: dict[int, TopicPartition] = {}
         self._partition_for: Callable[[bytes, int], int] = functools.lru_cache(_KEYS_CACHED)(partitioner.partition_for)
         self._refresh_task: asyncio.Task[None] | None = None
-        """The next refresh, until it begins."""
+        """The next refresh, until it starts."""
         self._round_robin: dict[str, int] = {}
 
     async def topics(self) -> dict[str, TopicSpec]:
@@ -146,8 +146,8 @@ class TopicCache:
     ) -> list[Position]:
         """Appends records, stores `state` and commits `offsets` (by partition id) in one transaction.
 
-        If `keep_after_timeout` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can use the error
-        to wait for it again.
+        If `keep_after_timeout` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can
+        use the error to wait for it again.
         """
         for name in {record.topic for record in records}:
             await self.get_topic(name)

@@ -54,7 +54,8 @@ class PendingCall(msgspec.Struct, eq=False):
 class InDoubtError(BusUnavailableError):
     """A write got no reply in time, so it may or may not be stored.
 
-    Pass the attribute `call` to `BrokerConnection.resume_waiting` to wait longer, or to `BrokerConnection.forget` to give up.
+    Pass the attribute `call` to `BrokerConnection.resume_waiting` to wait longer, or to `BrokerConnection.forget` to
+    give up.
     """
 
     def __init__(self, message: str, call: PendingCall) -> None:
@@ -87,7 +88,8 @@ class PendingCalls:
     def add(self, request: protocol.Call, *, keep_after_timeout: bool = False) -> PendingCall:
         """Registers `request` as waiting for a reply. The caller must send the request right afterwards.
 
-        With `keep_after_timeout`, the request stays registered after a timeout, so that the caller can wait for it again.
+        With `keep_after_timeout`, the request stays registered after a timeout, so that the caller can wait for it
+        again.
         """
         loop = asyncio.get_running_loop()
         call = PendingCall(request, loop.create_future(), loop.time(), keep_after_timeout)
@@ -344,9 +346,9 @@ class BrokerConnection:
         """Appends records, stores state and commits offsets atomically. Returns the first offset of each batch.
 
         If the broker process dies before it replies, the write is sent again to the next broker. Raises
-        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep_after_timeout` is True and the write
-        was queued, the error is an InDoubtError. Pass `error.call` to the method `resume_waiting` to wait for the same write,
-        which is stored only once.
+        BusUnavailableError if no broker responds; the records may or may not be stored. If `keep_after_timeout` is True
+        and the write was queued, the error is an InDoubtError. Pass `error.call` to the method `resume_waiting` to wait
+        for the same write, which is stored only once.
         """
         request = protocol.Write(
             producer=self.producer,
@@ -373,8 +375,9 @@ class BrokerConnection:
     async def call(self, request: protocol.Call, reply_type: type[R], *, keep_after_timeout: bool = False) -> R:
         """Sends `request` to the broker (the process that owns the log), and returns its reply of the type `reply_type`.
 
-        Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If `keep_after_timeout`
-        is true and the request was queued, raises InDoubtError instead. The caller can then wait for the reply again.
+        Raises the error that the broker reports. If the broker does not respond, raises BusUnavailableError. If
+        `keep_after_timeout` is true and the request was queued, raises InDoubtError instead. The caller can then wait
+        for the reply again.
         """
         if self._closed:
             raise BusUnavailableError("the bus is not open; use it inside `async with`")

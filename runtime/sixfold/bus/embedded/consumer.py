@@ -67,7 +67,7 @@ class FetchState:
     def complete(self, response: protocol.Fetched) -> dict[int, int] | None:
         """Marks a fetch as answered. Returns the offsets that it had requested, by partition id.
 
-        Returns None if the answer must be ignored, because the fetch was given up.
+        Returns None if the response must be ignored, because the fetch was given up.
         """
         if response.token == self._token:
             self._partitions = frozenset()

@@ -1,6 +1,6 @@
 """A consumer that is a member of a group. The owner of the log assigns and revokes its partitions.
 
-One task executes the owner's instructions in order, so each call of a listener ends before the next one begins.
+One task executes the owner's instructions in order, so each call of a listener ends before the next one starts.
 """
 
 from __future__ import annotations

@@ -304,8 +304,8 @@ class Coordinator:
         """Creates the coordinator, which assigns no new partitions during the first `grace_s` seconds.
 
         In this time, members can reconnect after the previous broker process died, and keep the partitions that they
-        had. `flush_writes` must store the waiting writes; it is called before a deadline takes partitions away. `on_disk_error` is
-        called if scheduled work failed.
+        had. `flush_writes` must store the waiting writes; it is called before a deadline takes partitions away.
+        `on_disk_error` is called if scheduled work failed.
         """
         self._store = store
         self._group_offsets = group_offsets
@@ -405,7 +405,8 @@ class Coordinator:
     def drop(self, session: Session) -> None:
         """Removes the group members of a closed connection.
 
-        A member with a stable name keeps its partitions for `STATIC_SESSION_TIMEOUT_S` seconds, so that it can reconnect.
+        A member with a stable name keeps its partitions for `STATIC_SESSION_TIMEOUT_S` seconds, so that it can
+        reconnect.
         """
         members = [member for member in self._members.values() if member.session is session]
         for member in members:

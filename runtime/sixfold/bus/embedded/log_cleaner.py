@@ -262,7 +262,8 @@ class LogCleaner:
     ) -> None:
         """Schedules the first cleanup of the log in `initial_delay_s` seconds.
 
-        The callback `flush_writes` runs before each database transaction. The callback `on_disk_error` runs after a disk error.
+        The callback `flush_writes` runs before each database transaction. The callback `on_disk_error` runs after a
+        disk error.
         """
         self._store = store
         self._catalog = catalog

@@ -387,8 +387,8 @@ class Fetched(_Message, tag=29, kw_only=True):
 class Joined(_Message, tag=30, kw_only=True):
     """The reply to a request to join a consumer group.
 
-    The field `assigned` lists the partitions that the member keeps. If the request failed, the fields `kind` and `message`
-    have the error's class name and text.
+    The field `assigned` lists the partitions that the member keeps. If the request failed, the fields `kind` and
+    `message` have the error's class name and text.
     """
 
     consumer: int

@@ -103,8 +103,8 @@ def open_log(directory: Path, settings: Settings) -> apsw.Connection:
 
     Raises BusError for a damaged or foreign file.
 
-    The caller must hold the directory's lock. In addition, the file is locked exclusively. SQLite then keeps the index of
-    its write-ahead log in memory and leaves no `-shm` file.
+    The caller must hold the directory's lock. In addition, the file is locked exclusively. SQLite then keeps the index
+    of its write-ahead log in memory and leaves no `-shm` file.
     """
     version = tuple(int(part) for part in apsw.sqlite_lib_version().split("."))
     if version < SQLITE_VERSION_MIN:
@@ -490,7 +490,7 @@ class Store:
             yield BatchHead(last_offset, timestamp_max, bytes_total)
 
     def truncate(self, partition: int, start: int) -> None:
-        """Deletes all batches before the offset `start`, at which a batch must begin. Must run in a transaction."""
+        """Deletes all batches before the offset `start`, at which a batch must start. Must run in a transaction."""
         log = self.get_for_update(partition)
         log.start, log.head = start, None
         first, _ = get_row_id_range(partition)

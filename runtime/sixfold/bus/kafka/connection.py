@@ -92,7 +92,8 @@ async def check_advertised(servers: str, client: Any, timeout_s: float) -> None:
 async def probe_broker(broker_address: str, timeout_s: float, dns_timeout_s: float) -> None:
     """Checks that a Kafka broker accepts a connection, else raises OSError. `broker_address` is its address, `host:port`.
 
-    Raises TimeoutError if the DNS lookup takes longer than `dns_timeout_s`, or connecting takes longer than `timeout_s`.
+    Raises TimeoutError if the DNS lookup takes longer than `dns_timeout_s`, or connecting takes longer than
+    `timeout_s`.
     """
     host, port, _ = conn.get_ip_port_afi(broker_address)
     async with asyncio.timeout(dns_timeout_s):
@@ -185,7 +186,7 @@ PERMANENT_ERRORS = (
 
 
 def unavailable_error(bootstrap: str, operation: str, reason: object = "") -> BusUnavailableError:
-    """Creates the error for a request that Kafka did not answer in time. `operation` describes the request."""
+    """Creates the error for a request to which Kafka did not respond in time. `operation` describes the request."""
     tail = f": {reason}" if str(reason) else ""
     return BusUnavailableError(
         f"Kafka at {bootstrap} did not respond while {operation}{tail}. Check the address and that a broker is "
@@ -361,7 +362,8 @@ async def _stop(stopping: Coroutine[Any, Any, object], client: Any, timeout_s: f
 async def cancel_and_wait(task: asyncio.Task[Any], timeout_s: float) -> None:
     """Cancels `task` and waits for its end. Do not use it for aiokafka's own tasks.
 
-    After `timeout_s`, cancels it again up to `CANCEL_ATTEMPTS_MAX` times. Then stops waiting, even if the task still runs.
+    After `timeout_s`, cancels it again up to `CANCEL_ATTEMPTS_MAX` times. Then stops waiting, even if the task still
+    runs.
     """
     task.cancel()
     await asyncio.wait({task}, timeout=timeout_s)

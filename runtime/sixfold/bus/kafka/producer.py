@@ -51,8 +51,8 @@ class DeliveryTimeouts:
     async def wait(self, future: asyncio.Future[Any], topic: str) -> Any:
         """Waits for `future`, the delivery of a record to `topic`, and returns its result.
 
-        During the wait, the check function that was given to the constructor is called every `CHECK_INTERVAL_S` seconds, with
-        the topic and the time waited. If the check raises an error, this method raises it too.
+        During the wait, the check function that was given to the constructor is called every `CHECK_INTERVAL_S`
+        seconds, with the topic and the time waited. If the check raises an error, this method raises it too.
         """
         if not future.done():
             self._waiting[future] = (topic, self._clock.monotonic())

@@ -147,7 +147,7 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
                 await self._prepare(partitions)
                 break
             except FencedError:
-                # A rebalance calls this again. None has begun if a late request of another producer was the cause.
+                # A rebalance calls this again. None has started if a late request of another producer was the cause.
                 aiokafka_internals.request_rejoin(self._client)
                 return
             except Exception as error:

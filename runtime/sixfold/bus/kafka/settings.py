@@ -23,8 +23,8 @@ ZONE = "SIXFOLD_ZONE"
 """Zone of this machine. Kafka consumers read from replicas in this zone if the brokers have a `replica.selector.class`.
 A read replica of a volume reads from a storage node in this zone."""
 FILE = "kafka.toml"
-"""File in the data directory. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The environment
-has priority."""
+"""File in the data directory. The line `user = "alice"` has the same effect as `SIXFOLD_KAFKA_USER=alice`. The
+environment has priority."""
 VARIABLES = {
     "TLS": "`true` or `false`. By default `true` if a certificate file, a user or a token is set, else `false`.",
     "CA_FILE": "PEM file with the certificates to trust, instead of the system's.",

@@ -63,7 +63,7 @@ def parse_user_metadata(metadata: str) -> str:
 def encode_plain_metadata(text: str) -> str:
     """Returns the offset metadata that stores the text `text` in a commit without a transaction.
 
-    Transactional commits mark their metadata with a prefix. If `text` happens to begin with that prefix, a space is put
+    Transactional commits mark their metadata with a prefix. If `text` happens to start with that prefix, a space is put
     before it.
     """
     return f" {text}" if is_atomic(text) else text
@@ -292,8 +292,8 @@ class CommitCoordinator:
         """Restores the tables of newly assigned partitions, and returns the offsets at which to start reading.
 
         The result omits partitions without an earlier commit. Committed offsets are ignored for the topics in
-        `recreated`, which were deleted and created again. With `fence`, the partitions' previous owners are fenced first.
-        If the group has no tables, only the owners that committed in transactions are fenced.
+        `recreated`, which were deleted and created again. With `fence`, the partitions' previous owners are fenced
+        first. If the group has no tables, only the owners that committed in transactions are fenced.
         """
         self._takeovers += 1
         self.tables.forget()
@@ -388,8 +388,8 @@ class CommitCoordinator:
     ) -> None:
         """Implements `Consumer.commit`: publishes `records`, stores `state`, and commits `offsets`.
 
-        `metadata` has a text for each partition, which is committed with its offset. Raises FencedError if the partitions
-        were reassigned meanwhile, even to the same member.
+        `metadata` has a text for each partition, which is committed with its offset. Raises FencedError if the
+        partitions were reassigned meanwhile, even to the same member.
         """
         validation.check_commit(state, offsets, metadata)
         takeover = self._takeovers

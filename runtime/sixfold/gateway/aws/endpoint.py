@@ -1,7 +1,7 @@
 """The endpoint `POST /` for AWS clients: finds and executes the operation, encodes the response.
 
-The checks have AWS's order: signature (in `signed_requests.py`), operation, syntax of the parameters, limits of the model. Then
-the operation itself decides.
+The checks have AWS's order: signature (in `signed_requests.py`), operation, syntax of the parameters, limits of the
+model. Then the operation itself decides.
 """
 
 from __future__ import annotations

@@ -31,9 +31,9 @@ JSON = "application/json"
 def routes(service: Service, *, body_bytes_max: int, invalid_code: str, arn_prefix: str = "") -> list[Route]:
     """Creates one HTTP route for each operation of an AWS REST service. Only operators may call them.
 
-    The argument `invalid_code` is the error code for request parameters that violate botocore's model of the service. The
-    argument `arn_prefix` is the prefix of this system's ARNs. This prefix is removed from text parameters before they are
-    checked and handled, because the model accepts only ARNs with AWS's regions.
+    The argument `invalid_code` is the error code for request parameters that violate botocore's model of the service.
+    The argument `arn_prefix` is the prefix of this system's ARNs. This prefix is removed from text parameters before
+    they are checked and handled, because the model accepts only ARNs with AWS's regions.
     """
     model = models.load_model(service.name)
     return [

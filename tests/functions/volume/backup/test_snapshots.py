@@ -1,4 +1,4 @@
-"""Snapshots: what is stored and rejected, what begins at one, and which log goes behind it."""
+"""Snapshots: what is stored and rejected, what starts at one, and which log goes behind it."""
 
 from __future__ import annotations
 

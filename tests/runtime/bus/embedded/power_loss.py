@@ -1,9 +1,9 @@
 """A disk that forgets what was not fsynced: an apsw VFS under the log, for tests of power loss.
 
-Writes are seen at once and kept apart until an fsync of their file. A file's name is kept apart likewise, until an fsync
-of its directory, and the directory's until one of the directory above: a file that was fsynced but not entered anywhere is gone.
-`after_power_loss` is what a machine finds when it starts again: all that was fsynced, and any part of the rest, or
-nothing of it, since a disk may have written some of it in any order.
+Writes are seen at once and kept apart until an fsync of their file. A file's name is kept apart likewise, until an
+fsync of its directory, and the directory's until one of the directory above: a file that was fsynced but not entered
+anywhere is gone. `after_power_loss` is what a machine finds when it starts again: all that was fsynced, and any part of
+the rest, or nothing of it, since a disk may have written some of it in any order.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class Disk(apsw.VFS):
     def fsync(self, descriptor: int) -> None:
         """Replaces `os.fsync`: makes the names in a directory durable.
 
-        SQLite's own VFS syncs the directory when it makes a write-ahead log. It promises that nowhere, so this one does not.
+        SQLite's own VFS syncs the directory when it makes a write-ahead log. It promises that nowhere, so this one does
+        not.
         """
         path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
         with self._lock:

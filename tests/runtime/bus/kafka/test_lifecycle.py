@@ -154,7 +154,7 @@ async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
     over, getaddrinfo = threading.Event(), socket.getaddrinfo
 
     def look_up(host: str, *rest: Any, **more: Any) -> Any:
-        """A name server that does not answer for `gone`."""
+        """A name server that does not respond for `gone`."""
         if host == "gone":
             over.wait()
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")

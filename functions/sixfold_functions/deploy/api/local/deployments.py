@@ -20,7 +20,8 @@ _SOURCE = "/cli"
 async def create(request: Request, *, deployment: DeploymentRequested) -> DeploymentChanged:
     """Requests a deployment as a pipeline does, and returns its first state.
 
-    Unlike CreateDeployment, this can deploy an artifact, creates a missing group, and queues behind a running deployment.
+    Unlike CreateDeployment, this can deploy an artifact, creates a missing group, and queues behind a running
+    deployment.
     """
     if deployment.config:
         configs.resolve_name(request, deployment.config)

@@ -43,7 +43,7 @@ _RECORD_OVERHEAD_BYTES = 100
 class _ReadRange:
     """The records that an export has read from one range of a partition's offsets.
 
-    The range begins at the field `first` and ends before the field `next`.
+    The range starts at the field `first` and ends before the field `next`.
     """
 
     first: int

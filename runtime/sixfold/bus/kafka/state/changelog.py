@@ -25,7 +25,7 @@ _LEGAL = re.compile(r"[A-Za-z0-9._-]{1,180}")
 
 
 def group_prefix(group: str) -> str:
-    """Returns how the names of a consumer group's changelog topics begin.
+    """Returns how the names of a consumer group's changelog topics start.
 
     This is the group's name and a dot. A name that is not valid in a topic name is replaced by its hash.
     """

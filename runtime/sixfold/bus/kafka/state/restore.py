@@ -50,7 +50,8 @@ class RestoreProgress:
     def __init__(self, clock: clocks.Clock, group: str, *, subject: str = "tables", pause_factor: float = 0.0) -> None:
         """Starts to track one restore. `subject` names the restored data in log messages.
 
-        `pause_factor` slows the restore down: the pause after each batch is `pause_factor` times the time needed to store the batch.
+        `pause_factor` slows the restore down: the pause after each batch is `pause_factor` times the time needed to
+        store the batch.
         """
         self.remaining: dict[TopicPartition, int] = {}
         """Remaining offsets, which are an upper bound of the remaining records."""

@@ -132,7 +132,7 @@ class ReplicaRows:
 
 
 def _unpack_entry(entry: bytes) -> dict[bytes, bytes]:
-    """Decodes an LMDB value that holds several table rows, whose long keys begin with the same prefix.
+    """Decodes an LMDB value that holds several table rows, whose long keys start with the same prefix.
 
     Each row is stored as two lengths of four bytes, the key's suffix (the part after the prefix), and the row's value.
     Returns a dict from suffix to value.
@@ -308,7 +308,8 @@ class StateStore:
 
     Its methods take microseconds per row, so they need no separate thread.
 
-    One thread writes. Other threads may read rows at the same time, with the methods `get_partition` and `PartitionStore.get`.
+    One thread writes. Other threads may read rows at the same time, with the methods `get_partition` and
+    `PartitionStore.get`.
     """
 
     def __init__(self, data_dir: Path, group_prefix: str, clock: clocks.Clock, *, bytes_max: int = BYTES_MAX) -> None:
@@ -368,8 +369,8 @@ class StateStore:
     ) -> None:
         """Writes `rows` to the local replica of a changelog partition. The value None deletes a row.
 
-        `checkpoint` is the replica's position in the changelog after this write. `reflected` maps each input topic to the
-        offset after the last record whose effects are in the rows.
+        `checkpoint` is the replica's position in the changelog after this write. `reflected` maps each input topic to
+        the offset after the last record whose effects are in the rows.
 
         Changes are buffered and written to disk together. Raises BusUnavailableError if the disk rejects them. All
         buffered changes are then lost, and the counter `self.losses` increases.
