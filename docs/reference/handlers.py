@@ -62,7 +62,9 @@ class Flow(NamedTuple):
 FLOWS = (
     Flow(
         "A write to six nodes",
-        "Each storage node consumes its own partition of `volume.redo`. A write is durable when four nodes have acknowledged "
+        "The writer ([`run_writer`](sixfold_functions/volume/services/writer.py)) publishes each batch to six partitions of "
+        "`volume.redo`, one for each storage node. Each node ([`run_storage`](sixfold_functions/volume/services/storage.py)) "
+        "consumes its own partition. A write is durable when four nodes have acknowledged "
         "it. A MySQL primary is the writer of its database's volume, so it sends to `volume.redo` itself.",
         (
             Edge(CLIENT, "volume.append", "volume.writer"),

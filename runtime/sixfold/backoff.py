@@ -16,7 +16,8 @@ _DOUBLINGS_MAX = 62  # 2.0 ** 1024 overflows
 class Backoff:
     """Delays that start at `first_s` and double with each consecutive failure, up to `max_s`.
 
-    With `rng`, each delay is then multiplied by a random factor from the range `jitter`.
+    With `rng`, each delay is then multiplied by a random factor from the range `jitter`. Raises ValueError if
+    one of these numbers is negative or NaN.
     """
 
     def __init__(
@@ -27,6 +28,10 @@ class Backoff:
         rng: random.Random | None = None,
         jitter: tuple[float, float] = FULL_JITTER,
     ) -> None:
+        if not (first_s >= 0 and max_s >= 0):  # also true for NaN
+            raise ValueError(f"first_s is {first_s:g} and max_s {max_s:g}, expected 0 or more seconds")
+        if not all(factor >= 0 for factor in jitter):
+            raise ValueError(f"jitter is {jitter}, expected two factors of 0 or more")
         self.first_s = first_s
         self.max_s = max_s
         self.failures = 0

@@ -167,7 +167,7 @@ def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:
 def load_services(capability: Capability) -> tuple[Service, ...]:
     """Imports the capability's handlers, and returns its services in the order of definition."""
     attributes = vars(resolve(capability.handlers)) if capability.handlers else {}
-    return tuple(value for value in attributes.values() if isinstance(value, Service))
+    return tuple({id(value): value for value in attributes.values() if isinstance(value, Service)}.values())
 
 
 def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:

@@ -62,7 +62,8 @@ class Catalog:
     def functions(self) -> dict[str, AnyFunction]:
         """Functions by name.
 
-        Raises CapabilityError if two have the same name, as they would share a consumer group.
+        Raises CapabilityError if two have the same name, as they would share a consumer group, or if a service has the
+        name of a function or of another service.
         """
         functions: dict[str, AnyFunction] = {}
         for capability in self.capabilities:
@@ -74,6 +75,7 @@ class Catalog:
         for function in self.user_functions:
             if functions.setdefault(function.name, function) is not function:
                 raise CapabilityError(f"a capability already has a function {function.name}; rename yours with name=")
+        _ = self.services  # compares their names with those of the functions
         return functions
 
     @functools.cached_property
@@ -98,8 +100,23 @@ class Catalog:
 
     @functools.cached_property
     def services(self) -> dict[str, Service]:
-        """Services by name."""
-        return {service.name: service for capability in self.capabilities for service in load_services(capability)}
+        """Services by name. Raises CapabilityError if a service has the name of a function or of another service."""
+        function_names = {function.name for capability in self.capabilities for function in load_functions(capability)}
+        function_names.update(function.name for function in self.user_functions)
+        services: dict[str, Service] = {}
+        providers: dict[str, str] = {}
+        for capability in self.capabilities:
+            for service in load_services(capability):
+                name = service.name
+                if name in function_names:
+                    raise CapabilityError(f"a function and a service are named {name}; rename one with name=")
+                if name in services:
+                    raise CapabilityError(
+                        f"two services are named {name}, in {providers[name]} and in {capability.name}; rename one with name="
+                    )
+                services[name] = service
+                providers[name] = capability.name
+        return services
 
     def find_service(self, name: str) -> Service | None:
         """Returns the service `name`, or None.
@@ -108,9 +125,8 @@ class Catalog:
         """
         prefix = name.partition(".")[0]
         for capability in sorted(self.capabilities, key=lambda capability: capability.name != prefix):
-            for service in load_services(capability):
-                if service.name == name:
-                    return service
+            if service := Catalog([capability], self.user_functions).services.get(name):
+                return service
         return None
 
     @functools.cached_property

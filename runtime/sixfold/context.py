@@ -66,7 +66,8 @@ class Context:
     def is_last_attempt(self) -> bool:
         """Whether this is the last attempt that `Retry.attempts_max` allows.
 
-        An earlier attempt is also the last one if it raises PermanentError, or if the record reaches `Retry.age_max_s`.
+        It can be false although the event becomes a dead letter after this attempt: if the handler raises
+        PermanentError, or if the event reaches `Retry.age_max_s`. In a batch, use `ctx[index].is_last_attempt`.
         """
         return self.attempt >= self.function.retry.attempts_max
 

@@ -93,7 +93,7 @@ class Retry:
             return f"mode={self.mode!r}, expected one of {', '.join(get_args(Mode))}"
         if self.attempts_max < 1:
             return f"attempts_max is {self.attempts_max}, expected 1 or more; the first attempt counts"
-        if min(self.backoff_s, self.backoff_max_s) < 0:
+        if not (self.backoff_s >= 0 and self.backoff_max_s >= 0):  # also true for NaN
             return (
                 f"backoff_s is {self.backoff_s:g} and backoff_max_s {self.backoff_max_s:g}, expected 0 or more seconds"
             )
@@ -104,7 +104,7 @@ class Retry:
         return ""
 
 
-def _signature(handler: Callable[..., Any]) -> inspect.Signature:
+def get_signature(handler: Callable[..., Any]) -> inspect.Signature:
     """Returns the signature of `handler`, even if its annotations use names that are not defined yet."""
     if sys.version_info >= (3, 14):  # which evaluates annotations when they are read
         import annotationlib
@@ -117,7 +117,7 @@ def accepts_event_and_context(handler: Callable[..., Any]) -> bool:
     """Whether `handler` accepts two positional arguments: an event and a context."""
     with contextlib.suppress(ValueError):  # no signature is available for functions written in C
         try:
-            _signature(handler).bind(None, None)
+            get_signature(handler).bind(None, None)
         except TypeError:
             return False
     return True
@@ -415,6 +415,10 @@ _RULES = (
         lambda f: f.cpu_bound and (inspect.iscoroutinefunction(f.handler) or bool(f.tables)),
         "cpu_bound=True needs a sync handler (def, not async def) and no tables, because it runs in another process",
     ),
+    _Rule(
+        lambda f: f.breaker is not None and not f.breaker.reset_timeout_s >= 0,
+        "breaker: reset_timeout_s is {f.breaker.reset_timeout_s:g}, expected 0 or more seconds",
+    ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
     _Rule(
         lambda f: f.delivery == "effectively-once" and f.ordering == "none",
@@ -470,7 +474,7 @@ def _check_types(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the handler or an option has the wrong type."""
     name = function.name
     if not accepts_event_and_context(function.handler):
-        signature = _signature(function.handler)
+        signature = get_signature(function.handler)
         raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
     for option in ("on", "emits", "replies", "reads"):
         for cls in getattr(function, option):

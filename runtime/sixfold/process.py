@@ -100,7 +100,7 @@ class Process:
         return DirectoryObjects(self.data_dir / "artifacts")
 
     async def view(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
-        """Returns a `state_type()` to which all events of `topic` were applied. The topic has one partition.
+        """Returns a `state_type()` to which all events of `topic` were applied, in order for each key.
 
         The process keeps this object. A later call applies the new events to it, unless it was updated less than
         `age_s_max` seconds ago. Raises BusError.

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Never
+
+from sixfold import errors, functions
+from sixfold.bus import validation
+from sixfold_events import Event
 
 if TYPE_CHECKING:
     from sixfold.bus.base import Bus
@@ -14,6 +18,13 @@ if TYPE_CHECKING:
 
 Options = Mapping[str, str]
 """The command-line options of one process: `{"node": "a1"}` for `--node a1`."""
+
+Topics = str | type[Event] | Sequence[str | type[Event]]
+"""Names or patterns of topics. An event class stands for its topic."""
+
+
+class ServiceDefinitionError(errors.SixfoldError, TypeError):
+    """A service's declaration is invalid. The message names the service and the fix."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,12 +59,19 @@ class Service:
     outside_home: bool
     """Whether it runs only in zones other than the home zone. There it starts before all other processes."""
 
+    @property
+    def required_options(self) -> tuple[str, ...]:
+        """The options that all `instances` set. The service needs no default for them."""
+        if not self.instances:
+            return ()
+        return tuple(name for name in self.options if all(name in instance for instance in self.instances))
+
 
 def service(
-    *,
-    name: str,
-    reads: str | Sequence[str] = (),
-    writes: str | Sequence[str] = (),
+    *positional: Never,
+    name: str = "",
+    reads: Topics = (),
+    writes: Topics = (),
     options: str | Sequence[str] = (),
     settings: str | Sequence[str] = (),
     instances: Sequence[Options] = ({},),
@@ -69,16 +87,25 @@ def service(
         async def indexer(process: Process) -> None: ...
 
     Every process that runs functions imports that module. So import a large implementation in the service's body.
+
+    Raises ServiceDefinitionError if the declaration is invalid, or has no `name`.
     """
+    if positional:
+        label = getattr(positional[0], "__name__", positional[0])
+        raise ServiceDefinitionError(f'{label}: @service has no name=, expected @service(name="…") with parentheses')
 
     def declare(run: Callable[[Process], Awaitable[None]]) -> Service:
+        if not (name and isinstance(name, str)):
+            raise ServiceDefinitionError(f'{run.__name__}: name={name!r}, expected a name such as "search.indexer"')
+        _check_run(name, run)
+        _check_instances(name, instances, (*_to_names(options), *_to_names(settings)))
         first_paragraph = (inspect.getdoc(run) or "").partition("\n\n")[0]
         return Service(
             name=name,
             run=run,
             summary=first_paragraph.replace("\n", " "),
-            reads=_to_names(reads),
-            writes=_to_names(writes),
+            reads=_to_topics(name, "reads", reads),
+            writes=_to_topics(name, "writes", writes),
             options=_to_names(options),
             settings=_to_names(settings),
             instances=tuple(instances),
@@ -94,3 +121,48 @@ def service(
 
 def _to_names(names: str | Sequence[str]) -> tuple[str, ...]:
     return (names,) if isinstance(names, str) else tuple(names)
+
+
+def _check_run(name: str, run: Callable[..., object]) -> None:
+    """Raises ServiceDefinitionError unless `run` is a coroutine function that can be called with a process."""
+    if not inspect.iscoroutinefunction(run):
+        raise ServiceDefinitionError(f"{name}: the service is not async, expected `async def`")
+    signature = functions.get_signature(run)
+    try:
+        signature.bind(None)
+    except TypeError:
+        raise ServiceDefinitionError(f"{name}: the service takes {signature}, expected (process)") from None
+
+
+def _check_instances(name: str, instances: Sequence[Options], declared_options: Sequence[str]) -> None:
+    """Raises ServiceDefinitionError unless each instance can be written as a command line that the service accepts."""
+    for instance in instances:
+        if not isinstance(instance, Mapping):
+            raise ServiceDefinitionError(
+                f'{name}: instances={instances!r}, expected a list of dictionaries such as [{{"shard": "1"}}]'
+            )
+        for option, value in instance.items():
+            if option not in declared_options:
+                raise ServiceDefinitionError(
+                    f"{name}: an instance sets {option!r}, expected only declared options; add it to options="
+                )
+            if not isinstance(value, str):
+                raise ServiceDefinitionError(
+                    f'{name}: an instance sets {option!r} to {value!r}, expected a string; write "{value}"'
+                )
+
+
+def _to_topics(name: str, option: str, topics: Topics) -> tuple[str, ...]:
+    """Returns the names and patterns in `topics`. Raises ServiceDefinitionError if one is invalid."""
+    names = []
+    for topic in topics if isinstance(topics, Iterable) and not isinstance(topics, str) else (topics,):
+        if isinstance(topic, type) and issubclass(topic, Event):
+            names.append(topic.__event__.topic)
+        elif isinstance(topic, str) and validation.is_topic_name(topic.replace("*", "x")):
+            names.append(topic)
+        else:
+            raise ServiceDefinitionError(
+                f"{name}: {option}= contains {topic!r}, expected an event class, or a topic name of letters, digits, "
+                "dots, underscores, dashes and *"
+            )
+    return tuple(dict.fromkeys(names))

@@ -84,3 +84,13 @@ async def test_work_is_cancelled_when_the_process_stops() -> None:
     assert await process.unless_stopped(asyncio.sleep(0, "result")) == "result"
     process.stopping.set()
     assert await process.unless_stopped(asyncio.Event().wait()) is None
+
+
+@pytest.mark.parametrize(("first_s", "max_s"), [(-1, 5), (1, -5), (float("nan"), 5), (1, float("nan"))])
+def test_negative_and_nan_delays_are_rejected(first_s: float, max_s: float) -> None:
+    with pytest.raises(ValueError, match="expected 0 or more seconds"):
+        Backoff(first_s, max_s)
+
+
+def test_delays_may_be_zero() -> None:
+    assert Backoff(0, 0).next_delay_s() == 0

@@ -30,7 +30,11 @@ TOPICS = placement.topics(placement.DEFAULT_VOLUME)
     preload="sixfold_functions.volume.services.writer",
 )
 async def write(process: Process) -> None:
-    """Sends each append to all six storage nodes, and announces it as durable when four have acknowledged it."""
+    """Publishes each batch of appends to six partitions of the redo topic, one for each storage node. Announces it as
+    durable when four nodes have acknowledged it.
+
+    The implementation is `run_writer` in `services/writer.py`.
+    """
     from sixfold_functions.volume.services.writer import run_writer
 
     await run_writer(process)
@@ -47,7 +51,10 @@ async def write(process: Process) -> None:
     preload=("sixfold_functions.volume.services.storage", "sixfold_functions.volume.encryption.kms_session"),
 )
 async def store(process: Process) -> None:
-    """Consumes one node's partition of the redo topic, syncs the records to that node's disk, and acknowledges them."""
+    """Consumes one node's partition of the redo topic, syncs the records to that node's disk, and acknowledges them.
+
+    The implementation is `run_storage` in `services/storage.py`.
+    """
     from sixfold_functions.volume.services.storage import run_storage
 
     await run_storage(process)

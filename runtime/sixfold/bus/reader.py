@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.bus import validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import TypeRegistry
@@ -35,6 +36,15 @@ async def end_offsets(bus: Bus, partitions: Iterable[TopicPartition]) -> dict[To
     requested = list(partitions)
     ranges = await asyncio.gather(*(bus.offsets(partition) for partition in requested))
     return {partition: offsets.end for partition, offsets in zip(requested, ranges, strict=True)}
+
+
+async def _list_partitions(bus: Bus, topic: str) -> list[TopicPartition]:
+    """Returns all partitions of `topic`. Raises UnknownTopicError."""
+    await bus.offsets(TopicPartition(topic, 0))  # waits until the brokers know a topic that was just created
+    spec = (await bus.topics()).get(topic)
+    if spec is None:
+        raise validation.unknown_topic_error(topic)
+    return [TopicPartition(topic, index) for index in range(spec.partitions)]
 
 
 async def read_to_end(
@@ -95,15 +105,15 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
 
 
 async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None]) -> None:
-    """Passes the events of `topic` to `apply`, from its start to its current end. The topic has one partition.
+    """Passes the events of `topic` to `apply`, from its start to its current end.
 
-    Logs and skips invalid records. Raises BusError.
+    Events are in order within each partition, and so for each key. Logs and skips invalid records. Raises BusError.
     """
-    partition = TopicPartition(topic, 0)
-    ends = await end_offsets(bus, [partition])
-    if not ends[partition]:
+    partitions = await _list_partitions(bus, topic)
+    ends = await end_offsets(bus, partitions)
+    if not any(ends.values()):
         return
-    async with bus.assign([partition], start=EARLIEST) as consumer:
+    async with bus.assign(partitions, start=EARLIEST) as consumer:
         async for records in read_to_end(consumer, ends):
             for record in records:
                 _apply_record(registry, record, apply)
@@ -127,7 +137,8 @@ def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event
 class TopicView:
     """Passes every event of `topic` to `apply` once.
 
-    The topic has one partition, so all events are in order.
+    It reads the partitions that the topic has at the first update. Events are in order within each partition, and so
+    for each key.
     """
 
     def __init__(
@@ -144,7 +155,8 @@ class TopicView:
 
         If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
         """
-        self._partition = TopicPartition(topic, 0)
+        self._topic = topic
+        self._partitions: list[TopicPartition] = []
         self._bus = bus
         self._registry = registry
         self._clock = clock
@@ -168,9 +180,10 @@ class TopicView:
                 return
             started_s = self._clock.monotonic()
             if self._consumer is None:
-                consumer = self._bus.assign([self._partition], start=EARLIEST)
+                self._partitions = await _list_partitions(self._bus, self._topic)
+                consumer = self._bus.assign(self._partitions, start=EARLIEST)
                 self._consumer = await consumer.__aenter__()
-            until = await end_offsets(self._bus, [self._partition])
+            until = await end_offsets(self._bus, self._partitions)
             async for records in read_to_end(self._consumer, until, stalled_s=self._stalled_s):
                 for record in records:
                     _apply_record(self._registry, record, self._apply)

@@ -31,11 +31,16 @@ _TABLE = re.compile(r"[A-Za-z0-9_-]{1,50}")
 _OFFSET_METADATA = re.compile(r"[!-~]*")
 
 
+def is_topic_name(name: str) -> bool:
+    """Whether a topic can have this name."""
+    return _TOPIC.fullmatch(name) is not None and len(name) <= NAME_LENGTH_MAX and name not in {".", ".."}
+
+
 def check_topic(spec: TopicSpec) -> None:
     """Checks a topic's name and number of partitions."""
     if not 1 <= spec.partitions <= PARTITIONS_MAX:
         raise errors.UsageError(f"topic {spec.name!r}: {spec.partitions} partitions; expected 1 to {PARTITIONS_MAX}")
-    if not _TOPIC.fullmatch(spec.name) or len(spec.name) > NAME_LENGTH_MAX or spec.name in {".", ".."}:
+    if not is_topic_name(spec.name):
         raise errors.UsageError(
             f"topic name {spec.name!r}: expected 1 to {NAME_LENGTH_MAX} letters, digits, dots, underscores and dashes"
         )

@@ -507,6 +507,10 @@ def _build_service_entrypoint(
     if unknown:
         known_options = ", ".join(f"--{name}" for name in accepted_options) or "no options"
         raise _usage_error(f"{service.name} has no option --{unknown[0]}; it takes {known_options}")
+    for option in service.required_options:
+        if option not in options:
+            example = service.instances[0][option]
+            raise _usage_error(f"{service.name} needs the option --{option}, for example `--{option} {example}`")
     run_service = functools.partial(plan.run_gateway, catalog=catalog) if service is plan.GATEWAY else service.run
     return entrypoint.Entrypoint(
         name=plan.instance_name(service, options),

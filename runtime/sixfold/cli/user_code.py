@@ -18,6 +18,7 @@ from sixfold import capability, errors, tracebacks
 from sixfold.app import App
 from sixfold.catalog import Catalog
 from sixfold.functions import AnyFunction, Function
+from sixfold.services import Service
 
 if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import HandlerReference
@@ -61,6 +62,7 @@ def load_functions(reference: str) -> tuple[AnyFunction, ...]:
 
         return (lambda_function(handler),)
     value = resolve_reference(reference)
+    _reject_services(reference, value)
     if isinstance(value, Function):
         return (value,)
     if isinstance(value, App):
@@ -77,6 +79,16 @@ def load_functions(reference: str) -> tuple[AnyFunction, ...]:
         summary = lambda_function(value).summary  # raises an error if the handler takes other arguments
         return (lambda_function(replace(resolve_handler(reference), summary=summary)),)
     raise AppReferenceError(f"{reference}: expected a Function, an App or a module, found {type(value).__name__}")
+
+
+def _reject_services(reference: str, value: object) -> None:
+    """Raises AppReferenceError if `value` is a service or a module with one, because nothing would start it."""
+    for member in vars(value).values() if isinstance(value, types.ModuleType) else (value,):
+        if isinstance(member, Service):
+            raise AppReferenceError(
+                f"{reference}: found the service {member.name}, expected only functions; move the service to a "
+                "capability, as docs/guides/capabilities.md describes"
+            )
 
 
 def resolve_handler(reference: str) -> HandlerReference:

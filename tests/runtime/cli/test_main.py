@@ -97,6 +97,7 @@ WRONG = [
     ("run --all pipeline.source", "omit the names"),
     ("run /no/such.py", "does not exist"),
     ("run volume.storage --zone a", "--node"),
+    ("run volume.storage", "needs the option --node"),
     ("run volume.storage --node", "needs a value"),
     ("run volume.storage --node --zone", "needs a value"),
     ("run volume.storage pipeline.source", "must run alone"),

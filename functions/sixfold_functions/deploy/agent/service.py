@@ -45,8 +45,6 @@ def _create_log(name: str) -> Log:
 
 async def run(process: Process) -> None:
     """Runs the deployment agent of the instance that the option `--instance` names."""
-    if "instance" not in process.options:
-        raise UsageError("deploy.agent needs the option --instance NAME")
     loop = asyncio.get_running_loop()
 
     def on_ready() -> None:
