@@ -90,9 +90,8 @@ PLATFORM_SPECIFIC = re.compile(
     re.VERBOSE | re.MULTILINE,
 )
 PLATFORM_EXCEPTIONS = {
-    # To save memory, these processes import nothing of `sixfold`. Deployments need Linux.
+    # To save memory, this process imports nothing of `sixfold`.
     "runtime/sixfold/aws_lambda/bootstrap.py": {"ctypes"},
-    "functions/sixfold_functions/deploy/agent/agent.py": {"os.fsync"},
     # A helper program that enters the network namespace of a build, and the socket to it.
     "functions/sixfold_functions/pipeline/build/credentials.py": {
         "ctypes",

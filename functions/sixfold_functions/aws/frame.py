@@ -1,7 +1,7 @@
 """Runs a call of an AWS API: authenticate, validate, lock, run, audit.
 
 The gateway's calls (`serve`) and the command line's (`call`, `call_local`) take the same path. Writes and denied calls
-are recorded in the audit trail.
+are recorded in the audit trail. A write that fails after it was recorded gets a second record, with the error.
 """
 
 from __future__ import annotations
@@ -120,13 +120,8 @@ async def call_local(
     model = OperationModel({"name": operation.name}, service.load_model(api.name))  # it has no errors of its own
     try:
         async with _open_request(api, context, local_call, operation.access) as request:
-            try:
-                with api.translate_errors(model):
-                    return await operation.run(request, *args, **parameters)
-            except errors.SixfoldError as error:
-                code = "InvalidInputException" if isinstance(error, errors.UsageError) else "InternalFailure"
-                await request.record(AwsError(code, str(error)))
-                raise
+            with api.translate_errors(model):
+                return await operation.run(request, *args, **parameters)
     except AwsError as error:
         raise _command_error(api.name, error) from error
 
@@ -176,7 +171,7 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
 async def _open_request(
     api: Api[D, R], context: ApiContext[D], api_call: Call, access: Access, catalog_age_s_max: float = 0.0
 ) -> AsyncIterator[R]:
-    """Yields the request for an operation, and records a rejection in the audit trail."""
+    """Yields the request for an operation, and records a rejection or a failure in the audit trail."""
     async with _open_catalog(context, access, catalog_age_s_max) as catalog:
         request = api.request_type(context, api_call, catalog)
         if context.gateway is None:
@@ -187,6 +182,20 @@ async def _open_request(
             if access is not Access.READ or rejection.code == "AccessDeniedException":
                 await request.record(rejection)
             raise
+        except Exception as error:
+            if access is not Access.READ:
+                with contextlib.suppress(AwsError):  # the caller needs the original error
+                    await request.record(_to_audited_error(error))
+            raise
+
+
+def _to_audited_error(error: Exception) -> AwsError:
+    """Returns the code and message with which the audit trail records an exception."""
+    if isinstance(error, errors.UsageError):
+        return AwsError("InvalidInputException", str(error))
+    if isinstance(error, errors.SixfoldError):
+        return AwsError("InternalFailure", str(error))
+    return AwsError("InternalFailure", type(error).__name__)  # its message may contain a secret
 
 
 @contextlib.asynccontextmanager

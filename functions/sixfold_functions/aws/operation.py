@@ -107,7 +107,7 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         return system_file.gateway_url(self.process.data_dir) or ""
 
     async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
-        """Writes this call to the audit trail with `audit_details` and `details`, at most once."""
+        """Writes this call to the audit trail with `audit_details` and `details`. See `ApiCall.record`."""
         await super().record(rejection, {**self.audit_details, **(details or {})})
 
     async def commit(self, *changes: Change, **details: str) -> None:

@@ -249,7 +249,9 @@ class ApiCall:
         self.now_s = round(process.clock.now(), 3)
         self.session = get_caller_session(call, int(self.now_s))
         self._recorder = recorder
-        self._recorded = False
+        self._is_recorded = False
+        self._can_record_rejection = True
+        self._details: dict[str, str] = {}
 
     @staticmethod
     def from_route(request: Request, service: str, operation: str, **parameters: str) -> Call:
@@ -305,19 +307,24 @@ class ApiCall:
         return not member.lower().endswith("description")
 
     async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
-        """Writes this API call to the audit trail, at most once. Raises AwsError if that fails.
+        """Writes this API call to the audit trail. Raises AwsError if that fails.
 
         `rejection` is the error if the call was rejected. `details` has values to record in addition to the parameters.
+        A call that is rejected after it was recorded gets a second record with the same request id. Any other
+        repetition does nothing.
         """
-        if self._recorded:
+        if self._is_recorded and (rejection is None or not self._can_record_rejection):
             return
-        self._recorded = True
+        self._is_recorded = True
+        self._can_record_rejection = False  # stays so if the trail is unavailable, or the caller would wait twice
+        self._details.update(details or {})
         parameters = {
             name: value if isinstance(value, str) else json.dumps(value, default=str)
-            for name, value in {**self.parameters, **(details or {})}.items()
+            for name, value in {**self.parameters, **self._details}.items()
             if self.is_recorded(name)
         }
         await self._recorder.record_call(self.call, self.session, rejection=rejection, parameters=parameters)
+        self._can_record_rejection = rejection is None
 
 
 def _as_map(tags: Tags) -> Mapping[str, str]:

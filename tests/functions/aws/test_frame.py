@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 from tests.functions.deploy.local_system import System, running_system
 
+from sixfold.errors import SixfoldError, UsageError
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.aws import frame
-from sixfold_functions.deploy.api.request import Locks
+from sixfold_functions.aws.operation import Access, local_operation
+from sixfold_functions.deploy.api.request import Locks, Request
 from sixfold_functions.deploy.api.service import CLOUDWATCH, CODEDEPLOY
+from sixfold_functions.git.api.service import CODECOMMIT
 
 
 @pytest.fixture
@@ -44,6 +48,38 @@ async def test_local_call_is_validated_and_audited_with_the_operators_name(syste
         ("CreateApplication", "", user),
         ("CreateApplication", "ApplicationAlreadyExistsException", user),
     ]
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "message"),
+    [
+        (AwsError("ConflictException", "taken"), "ConflictException", "taken"),
+        (UsageError("wrong"), "InvalidInputException", "wrong"),
+        (SixfoldError("not running"), "InternalFailure", "not running"),
+        (OSError("secret"), "InternalFailure", "OSError"),
+    ],
+)
+async def test_write_that_fails_after_its_record_gets_a_second_record(
+    system: System, error: Exception, code: str, message: str
+) -> None:
+    @local_operation("Change", Access.WRITE)
+    async def change(request: Request) -> None:
+        await request.commit(target="a")
+        await request.commit()
+        raise error
+
+    with pytest.raises((SixfoldError, OSError)):
+        await frame.call_local(system.process, CODEDEPLOY, change)
+
+    first, second = sorted(await system.events(IamCallRecorded), key=lambda record: record.error_code)
+    assert (first.error_code, second.error_code, second.error_message) == ("", code, message)
+    assert (second.call_id, second.parameters) == (first.call_id, first.parameters)
+
+
+async def test_invalid_repository_name_is_recorded_only_as_rejected(system: System) -> None:
+    with pytest.raises(frame.CallRejectedError):
+        await frame.call(system.process, CODECOMMIT, "CreateRepository", repositoryName="a.git")
+    assert [record.error_code for record in await system.events(IamCallRecorded)] == ["InvalidRepositoryNameException"]
 
 
 async def test_lock_of_a_deployment_group_excludes_other_processes(system: System) -> None:

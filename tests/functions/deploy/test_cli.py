@@ -106,6 +106,8 @@ async def test_a_directory_is_deployed_and_its_deployment_listed_and_shown(
         ("group set web g --blue-green", "needs a load balancer"),
         ("group set web g --balancer web", "create it with `sixfold deploy balancer create`"),
         ("group set web g --steps 10", "add --blue-green"),
+        ("group set web g --tag a=1 --tag b=1 --tag c=1 --tag d=1", "expected at most 3 --tag"),
+        ("alarm delete none", "list the alarms with `sixfold deploy alarm list`"),
         ("group delete web g", "has no group 'g'"),
     ],
 )

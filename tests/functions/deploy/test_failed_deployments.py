@@ -28,7 +28,9 @@ async def running_group(data_dir: Path, *instances: str) -> AsyncIterator[Harnes
     """The deploy functions, and a fleet with these instances."""
     async with Harness(*FUNCTIONS, data_dir=data_dir, topics=TOPICS) as harness:
         for instance in instances:
-            document = json.dumps({"instanceName": instance, "fleet": "production"})
+            document = json.dumps(
+                {"instanceName": instance, "instanceArn": f"arn:{instance}", "registerTime": 0, "fleet": "production"}
+            )
             await harness.publish(DeployCatalogChanged(entry=f"instance/{instance}", document=document))
         await harness.until_idle()
         yield harness

@@ -42,6 +42,9 @@ async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_d
         assert "branch does not exist" in sixfold.run_failing("git", "default-branch", "web", "main", code=2)
         assert sixfold.json("git", "default-branch", "web", "develop")["default_branch"] == "develop"
         assert "already exists" in sixfold.run_failing("git", "rename", "web", "taken", code=2)
+        assert "a different new name" in sixfold.run_failing("git", "rename", "web", "web", code=2)
+        assert "list the repositories" in sixfold.run_failing("git", "rename", "none", "shop", code=2)
+        assert "list the repositories" in sixfold.run_failing("git", "delete", "none", code=2)
         sixfold.run_ok("git", "rename", "web", "shop")
         assert "add --force" in sixfold.run_failing("git", "delete", "shop", code=2)
 

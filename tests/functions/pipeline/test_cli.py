@@ -140,9 +140,11 @@ def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold
     )
     assert sixfold.json("pipeline", "approve", "site", "--follow")["status"] == "Succeeded"
 
-    sixfold.run_ok("pipeline", "pause", "site", "release", "-m", "holidays")
+    assert "printable" in sixfold.run_failing("pipeline", "pause", "site", "release", "-m", "a\x1b", code=2)
+    sixfold.run_ok("pipeline", "pause", "site", "release", "-m", "Freeze: see #12, [/x]")
     sixfold.run_ok("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00")
-    until(lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: holidays"))
+    until(lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: Freeze: see #12, [/x]"))
+    assert "[/x]" in sixfold.run_ok("pipeline", "show", "site")
     sixfold.run_ok("pipeline", "resume", "site", "release")
     assert "'00' EQ '0' is false" in normalize_spaces(sixfold.run("pipeline", "show", "site", "--follow").stdout)
     sixfold.run_ok("pipeline", "override", "site")

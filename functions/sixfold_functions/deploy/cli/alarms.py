@@ -93,7 +93,7 @@ async def delete(process: Process, name: NameArgument) -> Result:
 async def _get_existing(process: Process, name: str) -> Alarm:
     alarm = (await catalog.read(process)).alarms.get(name)
     if alarm is None:
-        raise UsageError(f"there is no alarm {name[:80]!r}; create it with `sixfold deploy alarm create`")
+        raise UsageError(f"there is no alarm {name[:80]!r}; list the alarms with `sixfold deploy alarm list`")
     return alarm
 
 

@@ -35,7 +35,7 @@ async def set_(
     group: GroupArgument,
     fleet: Annotated[str, typer.Option(help="The fleet with its instances. A new group has that of its name.")] = "",
     tag: Annotated[
-        list[str] | None, typer.Option(help="KEY=VALUE. Selects the instances that have all these tags. Repeatable.")
+        list[str] | None, typer.Option(help="KEY=VALUE. Selects the instances that have all these tags. Up to 3 times.")
     ] = None,
     config: Annotated[str, typer.Option(help=f"How many instances at a time: {plan.CONFIGS}.")] = "",
     balancer: Annotated[str, typer.Option(help=f"The load balancer in front of the instances, or `{NONE}`.")] = "",

@@ -18,7 +18,7 @@ from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
-from sixfold_functions.git import access, catalog, client, triggers
+from sixfold_functions.git import access, catalog, client, reflog, triggers
 from sixfold_functions.git.api.request import (
     HEADS,
     SOURCE,
@@ -80,6 +80,14 @@ def _kms_unsupported_error() -> AwsError:
     )
 
 
+def _check_new_name(request: CodeCommitRequest, name: str) -> None:
+    """Raises AwsError unless `name` is valid and no repository has it."""
+    if problem := reflog.check_name(name):
+        raise AwsError("InvalidRepositoryNameException", problem)
+    if request.find(name):
+        raise _name_exists_error(name)
+
+
 async def _create(request: CodeCommitRequest) -> Result:
     name, tags = request.parameters["repositoryName"], _add_request_tags(request, {})
     await request.authorize(access.arn(name))
@@ -88,8 +96,7 @@ async def _create(request: CodeCommitRequest) -> Result:
     if "kmsKeyId" in request.parameters:
         raise _kms_unsupported_error()
     branch_ref = parse_branch_ref(request.parameters.get("defaultBranchName", "main"))
-    if request.find(name):
-        raise _name_exists_error(name)
+    _check_new_name(request, name)
     if len(await asyncio.to_thread(request.repositories.names)) >= REPOSITORIES_MAX:
         raise AwsError("RepositoryLimitExceededException", f"The limit is {REPOSITORIES_MAX}; delete a repository")
     await request.record()
@@ -170,8 +177,7 @@ async def _rename(request: CodeCommitRequest) -> Result:
     await request.authorize(access.arn(name), tags=repository.settings.tags)
     if name == repository.name:
         return {}
-    if request.find(name):
-        raise _name_exists_error(name)
+    _check_new_name(request, name)
     await request.authorize_unprotecting(repository)
     await request.record()
     try:

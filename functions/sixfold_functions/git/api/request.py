@@ -110,7 +110,10 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         name = name or self.parameters["repositoryName"]
         repository = await self.authorize_repository(name, action=action, ref=ref)
         if repository is None:
-            raise AwsError("RepositoryDoesNotExistException", f"{name} for {account.ACCOUNT}")
+            message = f"{name} for {account.ACCOUNT}"  # AWS's wording, for its clients
+            if self.gateway is None:
+                message = f"repository {name!r} does not exist; list the repositories with `sixfold git list`"
+            raise AwsError("RepositoryDoesNotExistException", message)
         return repository
 
     async def authorize_unprotecting(self, repository: Repository, ref: str = "") -> None:

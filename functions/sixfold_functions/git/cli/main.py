@@ -275,6 +275,8 @@ async def rename(
 
     Example:  sixfold git rename web shop
     """
+    if new_name == name:
+        raise errors.UsageError(f"the old and the new name are both {name[:120]!r}; expected a different new name")
     await _call_api(process, "UpdateRepositoryName", oldName=name, newName=new_name)
     template = "Renamed {} to [bold]{}[/bold]; change the remotes, IAM policies and pipelines that name it"
     return Result({"name": new_name, "old_name": name}, styled(template, name, new_name))
@@ -290,7 +292,8 @@ async def delete(
 
     Example:  sixfold git delete web --force
     """
-    refs = GitRepositories(process.data_dir).refs(name)  # unlike the API, this reports a mistyped name
+    await _call_api(process, "GetRepository", repositoryName=name)  # DeleteRepository ignores a misspelled name
+    refs = GitRepositories(process.data_dir).refs(name)
     if refs and not force:
         raise errors.UsageError(
             f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"

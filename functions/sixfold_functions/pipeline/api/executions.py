@@ -157,7 +157,7 @@ async def _signal(request: CodePipelineRequest, signal: str, execution: str = ""
             execution=execution,
             stage=stage,
             option=option,
-            reason=parameters.get("reason", ""),
+            reason=parameters.get("message", parameters.get("reason", "")),
         )
     )
 
@@ -192,7 +192,7 @@ async def _set_transition(request: CodePipelineRequest) -> Result:
 
 
 OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
-    "DisableStageTransition": Operation(_set_transition, Access.WRITE),
+    "DisableStageTransition": Operation(_set_transition, Access.WRITE, local_parameters=("message",)),
     "EnableStageTransition": Operation(_set_transition, Access.WRITE),
     "OverrideStageCondition": Operation(_override, Access.WRITE),
     "PutActionRevision": Operation(_put_revision, Access.WRITE),

@@ -28,6 +28,7 @@ from sixfold_functions.pipeline.model import Execution, Phase, Run
 POLL_INTERVAL_S = 0.1
 FILE_BYTES_MAX = 1 << 20
 LINE_BYTES_MAX = 1 << 16
+REASON_CHARS_MAX = 300
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -457,20 +458,23 @@ async def pause(
     pipeline: Name,
     stage: StageName,
     message: Annotated[
-        str, typer.Option("--message", "-m", help="Your reason: letters, digits, spaces and !@().*?-")
+        str, typer.Option("--message", "-m", help=f"Your reason, in up to {REASON_CHARS_MAX} characters.")
     ] = "no reason was given",
 ) -> Result:
     """Hold executions in front of a stage until `resume`.
 
     Example:  sixfold pipeline pause web deploy -m "No releases over the holidays"
     """
+    if not (0 < len(message) <= REASON_CHARS_MAX and message.isprintable()):
+        raise errors.UsageError(f"--message is {message[:80]!r}; expected 1 to {REASON_CHARS_MAX} printable characters")
     await call_api(
         process,
         "DisableStageTransition",
         pipelineName=pipeline,
         stageName=stage,
         transitionType="Inbound",
-        reason=message,
+        reason="See the message",  # AWS's pattern allows no commas, so the local parameter `message` replaces it
+        message=message,
     )
     text = f"Executions of {pipeline} wait in front of the stage {stage}."
     return Result({"pipeline": pipeline, "stage": stage, "paused": True}, text)

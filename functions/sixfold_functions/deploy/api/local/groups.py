@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from sixfold.errors import UsageError
 from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import catalog, plan
-from sixfold_functions.deploy.api import applications, configs, groups
+from sixfold_functions.deploy.api import applications, configs, groups, tags
 from sixfold_functions.deploy.api.request import Request, to_members
 from sixfold_functions.deploy.entries import (
     ROLLBACK_EVENTS,
@@ -77,6 +77,8 @@ def _to_parameters(request: Request, group: Group, update: GroupUpdate) -> dict[
     if update.fleet:
         parameters["autoScalingGroups"] = [update.fleet]
     if update.tags:
+        if len(update.tags) > tags.FILTER_LISTS_MAX:
+            raise UsageError(f"found {len(update.tags)} tags; expected at most {tags.FILTER_LISTS_MAX} --tag options")
         lists = [[{"Key": key, "Value": value, "Type": "KEY_AND_VALUE"}] for key, value in update.tags.items()]
         parameters["onPremisesTagSet"] = {"onPremisesTagSetList": lists}
     if update.alarms is not None:
