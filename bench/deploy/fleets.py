@@ -37,7 +37,7 @@ class Agent:
         self.name, self.fleet, self.downloads = name, fleet, 0
         self.connected = asyncio.Event()
         credential = registration.ensure_credential(system.data_dir, name, fleet)
-        key = credentials.signing_key(credential, kind=registration.KIND, name=name)
+        key = credentials.read_signing_key(credential, kind=registration.KIND, name=name)
         self._connection = Connection(system.port, key)
 
     async def run(self) -> None:

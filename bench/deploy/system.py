@@ -40,7 +40,7 @@ class Connection:
         if self._key:
             path, _, query = target.partition("?")
             described = sigv4.Request(method, path, query, list(sent.items()))
-            sent |= sigv4.signed_headers(*self._key, described, body, self._service, "us-east-1", time.time())
+            sent |= sigv4.build_auth_headers(*self._key, described, body, self._service, "us-east-1", time.time())
         head = "".join(f"{name}: {value}\r\n" for name, value in sent.items())
         if self._streams is None or self._streams[0].at_eof():
             self.close()

@@ -106,7 +106,7 @@ async def _wait_for_executions(system: System, clients: Sequence[Client]) -> lis
         stack.push_async_callback(process.resources.close)
         ended, deadline_s = -1, 0.0
         while True:
-            history = await client.history(process)
+            history = await client.read_history(process)
             executions = [execution for user in clients for execution in history.executions(user.copy.repository)]
             finished = [execution for execution in executions if execution.status != "InProgress"]
             if len(finished) > ended:

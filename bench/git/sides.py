@@ -123,7 +123,9 @@ class Sixfold:
         request = self._http.build_request("POST", f"http://{self._host}/", json=parameters, headers=target)
         described = sigv4.Request("POST", "/", "", [("host", self._host), *target.items()])
         key = ("bootstrap", self._token)
-        request.headers.update(sigv4.signed_headers(*key, described, request.content, service, "local", time.time()))
+        request.headers.update(
+            sigv4.build_auth_headers(*key, described, request.content, service, "local", time.time())
+        )
         response = await self._http.send(request)
         if response.status_code != 200:
             raise SideError(f"{operation}: {response.status_code} {response.text[:500]}")

@@ -52,7 +52,7 @@ class Volume:
         await self._bus.create_topics(
             [
                 msgspec.structs.replace(spec, retention_bytes=self._redo_bytes) if spec.name == redo else spec
-                for spec in topics.specs(self.name)
+                for spec in topics.build_specs(self.name)
             ]
         )
 
@@ -101,7 +101,7 @@ class Volume:
 
     async def remove(self) -> None:
         """Leave nothing of it."""
-        for spec in topics.specs(self.name):
+        for spec in topics.build_specs(self.name):
             await self._bus.delete_topic(spec.name)
         shutil.rmtree(self._data_dir / "volume" / self.name, ignore_errors=True)
 

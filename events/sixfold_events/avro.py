@@ -77,16 +77,16 @@ def get_namespace(cls: type[Event]) -> str:
 
 def fingerprint(schema: Schema) -> int:
     """Returns the id of a schema: 31 bits of the SHA-256 hash of the parts that determine the encoding; never 0."""
-    canonical = json.dumps(wire_form(schema), sort_keys=True, separators=(",", ":"))
+    canonical = json.dumps(to_wire_form(schema), sort_keys=True, separators=(",", ":"))
     return (int.from_bytes(hashlib.sha256(canonical.encode()).digest()[:4], "big") & 0x7FFFFFFF) or 1
 
 
-def wire_form(schema: Schema) -> Any:
+def to_wire_form(schema: Schema) -> Any:
     """The parts of a schema that determine the encoding: everything except documentation, symbols and aliases."""
     return _without(schema, {"doc", "aliases", SYMBOLS, UNKNOWN})
 
 
-def declared_form(schema: Schema) -> Any:
+def to_declared_form(schema: Schema) -> Any:
     """Returns a copy of `schema` without its `doc` attributes."""
     return _without(schema, {"doc"})
 
@@ -123,7 +123,7 @@ def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -
             field["aliases"] = list(aliases)
         varies = info.name in first and _to_datum(first[info.name]) != _to_datum(_get_default(info))
         if not info.required and not varies:
-            field["default"] = _default(_get_default(info), field["type"], hints[info.name])
+            field["default"] = _encode_default(_get_default(info), field["type"], hints[info.name])
         fields.append(field)
     schema: Schema = {"type": "record", "name": cls.__name__, "namespace": namespace, "fields": fields}
     if doc := get_summary(cls):
@@ -185,7 +185,7 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
         return {"type": "map", "values": _build_type(args[1], path, namespace, named_types)}
     if origin is typing.Literal or (isinstance(hint, type) and issubclass(hint, enum.Enum)):
         values = args if origin is typing.Literal else [member.value for member in hint]
-        symbols = _symbols(values, path, None if origin is typing.Literal else _unknown_symbol(hint))
+        symbols = _build_symbols_schema(values, path, None if origin is typing.Literal else _find_unknown_symbol(hint))
         if not options.name:
             return symbols
         named_types[options.name] = f"{namespace}.{options.name}"
@@ -199,13 +199,13 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
     )
 
 
-def _symbols(values: Sequence[Any], path: str, unknown: str | None = None) -> Schema:
+def _build_symbols_schema(values: Sequence[Any], path: str, unknown: str | None = None) -> Schema:
     if not all(isinstance(value, str) for value in values):
         raise EventDefinitionError(f"{path}: the values of an Enum or Literal must be text, found {list(values)}")
     return {"type": "string", SYMBOLS: list(values), **({} if unknown is None else {UNKNOWN: unknown})}
 
 
-def _unknown_symbol(cls: type[enum.Enum]) -> str | None:
+def _find_unknown_symbol(cls: type[enum.Enum]) -> str | None:
     """Returns the value that the Enum `cls` uses for unknown symbols, through its hook `_missing_`; else None."""
     try:
         return str(cls("\0 unknown").value)
@@ -213,12 +213,12 @@ def _unknown_symbol(cls: type[enum.Enum]) -> str | None:
         return None
 
 
-def _default(value: Any, avro_type: Any, hint: Any) -> Any:
+def _encode_default(value: Any, avro_type: Any, hint: Any) -> Any:
     if isinstance(avro_type, list) and value is not None:
         raise EventDefinitionError(
             f"an Optional field's default must be None (Avro takes the union's first type), found {value!r}"
         )
-    return _default_to_json(_to_datum(value), hint)
+    return _convert_default_to_json(_to_datum(value), hint)
 
 
 def _get_default(info: msgspec.structs.FieldInfo) -> Any:
@@ -230,7 +230,7 @@ def _to_datum(value: Any) -> Any:
     return msgspec.to_builtins(value, builtin_types=_BUILTIN)
 
 
-def _default_to_json(datum: Any, hint: Any) -> Any:
+def _convert_default_to_json(datum: Any, hint: Any) -> Any:
     """Converts a field's default value to the JSON form that an Avro schema needs.
 
     Bytes become Latin-1 text. Dates become a number of days, and times a number of microseconds.
@@ -258,9 +258,11 @@ def _default_to_json(datum: Any, hint: Any) -> Any:
         unscaled = int(datum.scaleb(options.scale))
         return unscaled.to_bytes(unscaled.bit_length() // 8 + 1, "big", signed=True).decode("latin-1")
     if isinstance(datum, dict):
-        return {name: _default_to_json(value, _get_part_hint(hint, name)) for name, value in datum.items()}
+        return {name: _convert_default_to_json(value, _get_part_hint(hint, name)) for name, value in datum.items()}
     return (
-        [_default_to_json(value, _get_part_hint(hint)) for value in datum] if isinstance(datum, list | tuple) else datum
+        [_convert_default_to_json(value, _get_part_hint(hint)) for value in datum]
+        if isinstance(datum, list | tuple)
+        else datum
     )
 
 
@@ -465,12 +467,12 @@ class ParsedPrefix(NamedTuple):
     """Position of the Avro body in the value."""
 
 
-def prefix_for_id(identifier: int) -> SchemaIdPrefix:
+def build_id_prefix(identifier: int) -> SchemaIdPrefix:
     """Returns the prefix that identifies a schema by its id in a registry."""
     return SchemaIdPrefix(_PREFIX.pack(ID_MAGIC, identifier))
 
 
-def prefix_for_guid(guid: uuid.UUID) -> SchemaIdPrefix:
+def build_guid_prefix(guid: uuid.UUID) -> SchemaIdPrefix:
     """Returns the record header that names a schema by its GUID.
 
     With this header, the record's value does not start with a schema id.
@@ -486,7 +488,7 @@ def read_schema_id(value: bytes, headers: Iterable[tuple[str, bytes | None]]) ->
     return ParsedPrefix(*_parse_identifier(value, "its bytes"))
 
 
-def schema_id_bytes(value: bytes) -> int:
+def count_schema_id_bytes(value: bytes) -> int:
     """Returns the size in bytes of the schema id at the start of `value`; 0 if there is none.
 
     Use it for JSON and Protobuf values. Their data never starts with the bytes 0 or 1, which mark a schema id.

@@ -114,7 +114,7 @@ def _check_union(branches: list[Any], depth: int) -> None:
         if isinstance(branch, list):
             raise InvalidSchemaError("a union must not contain a union")
         _check_shape(branch, depth + 1)
-    names = [_branch_name(branch) for branch in branches]
+    names = [_get_branch_name(branch) for branch in branches]
     if len(set(names)) < len(names):
         raise InvalidSchemaError(f"a union must not contain a type twice, found {json.dumps(names)}")
 
@@ -141,7 +141,7 @@ def _check_aliases(definition: Mapping[str, Any]) -> None:
         raise InvalidSchemaError(f"expected a list of names as aliases, found {json.dumps(aliases)}")
 
 
-def _branch_name(branch: Any) -> str:
+def _get_branch_name(branch: Any) -> str:
     """Returns the name that must be unique among the branches of an Avro union.
 
     For a record, enum or fixed, this is its declared name. For other types it is the kind, such as `array`.
@@ -149,7 +149,7 @@ def _branch_name(branch: Any) -> str:
     if not isinstance(branch, Mapping):
         return str(branch)
     kind = branch["type"]
-    return str(branch["name"]) if isinstance(kind, str) and kind in NAMED_TYPES else _branch_name(kind)
+    return str(branch["name"]) if isinstance(kind, str) and kind in NAMED_TYPES else _get_branch_name(kind)
 
 
 def _allows_bool(schema: Any) -> bool:
@@ -158,7 +158,7 @@ def _allows_bool(schema: Any) -> bool:
     fastavro does not check this, because a Python bool is an int.
     """
     kinds = schema if isinstance(schema, list) else [schema]
-    return not all(_branch_name(kind) in ("int", "long", "float", "double", "null") for kind in kinds)
+    return not all(_get_branch_name(kind) in ("int", "long", "float", "double", "null") for kind in kinds)
 
 
 def to_text(schema: Any) -> str:
@@ -166,12 +166,12 @@ def to_text(schema: Any) -> str:
     return json.dumps(_normalize(schema, ""), separators=(",", ":"), ensure_ascii=False)
 
 
-def guid(canonical: str) -> uuid.UUID:
+def compute_guid(canonical: str) -> uuid.UUID:
     """The schema's GUID: a digest of its canonical text, so it is the same in every registry."""
     return uuid.UUID(bytes=hashlib.md5(canonical.encode(), usedforsecurity=False).digest())
 
 
-def full_name(schema: Any) -> str:
+def get_full_name(schema: Any) -> str:
     """The name of a named type with its namespace; for other types their kind, such as `array`."""
     if isinstance(schema, Mapping) and schema.get("type") in NAMED_TYPES:
         return qualify(str(schema["name"]), schema.get("namespace"), "")

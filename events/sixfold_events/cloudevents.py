@@ -107,7 +107,7 @@ def _encode_structured(attributes: Attributes, data: bytes) -> bytes:
             id=attributes.id,
             type=attributes.type,
             source=attributes.source,
-            time=rfc3339(attributes.time_ms).decode(),
+            time=format_rfc3339(attributes.time_ms).decode(),
             correlationid=attributes.correlation_id or attributes.id,
             causationid=attributes.causation_id,
             traceparent=attributes.traceparent,
@@ -146,7 +146,7 @@ def to_headers(attributes: Attributes, event_format: Format = "avro") -> list[He
         ("ce_id", event_id),
         ("ce_type", attributes.type.encode()),
         ("ce_source", attributes.source.encode()),
-        ("ce_time", rfc3339(attributes.time_ms)),
+        ("ce_time", format_rfc3339(attributes.time_ms)),
         ("content-type", CONTENT_TYPES[event_format]),
         ("ce_correlationid", attributes.correlation_id.encode() or event_id),
     ]
@@ -163,7 +163,11 @@ def parse_attributes(headers: Iterable[Header], timestamp_ms: int = 0, value: by
     They come from the `ce_*` headers, or else from `value` if that is a whole CloudEvent in JSON.
     """
     get_header = dict(headers).get
-    if value is not None and get_header("ce_id") is None and (event := _structured_or_none(value, headers)) is not None:
+    if (
+        value is not None
+        and get_header("ce_id") is None
+        and (event := _try_parse_structured(value, headers)) is not None
+    ):
         return Attributes(
             id=event.id,
             type=event.type,
@@ -184,7 +188,7 @@ def parse_attributes(headers: Iterable[Header], timestamp_ms: int = 0, value: by
     )
 
 
-def _structured_or_none(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
+def _try_parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     try:
         return parse_structured(value, headers)
     except DecodeError:
@@ -197,11 +201,11 @@ def get_identity(headers: Iterable[Header], value: bytes | None = None) -> bytes
     event_id = get_header("ce_id")
     if event_id:
         return (get_header("ce_source") or b"") + b"\0" + event_id
-    event = None if value is None else _structured_or_none(value, headers)
+    event = None if value is None else _try_parse_structured(value, headers)
     return None if event is None else f"{event.source}\0{event.id}".encode()
 
 
-def source_key(topic: str, partition: int, offset: int, attributes: Attributes | None = None) -> str:
+def build_source_key(topic: str, partition: int, offset: int, attributes: Attributes | None = None) -> str:
     """Returns a text that identifies an incoming event. The ids of the resulting events are derived from this text.
 
     The result contains the topic, source and id of the event. For an event without an id, it contains the record's
@@ -212,7 +216,7 @@ def source_key(topic: str, partition: int, offset: int, attributes: Attributes |
     return f"{topic}\0{partition}\0{offset}"
 
 
-def deterministic_id(function: str, cause: str, index: int) -> str:
+def derive_event_id(function: str, cause: str, index: int) -> str:
     """Returns the id (32 hex digits) of the `index`-th event that `function` emits for one incoming event.
 
     `cause` identifies the incoming event. The result is the same each time that event is delivered, so consumers can
@@ -222,7 +226,7 @@ def deterministic_id(function: str, cause: str, index: int) -> str:
 
 
 @functools.lru_cache(maxsize=16)  # a busy publisher makes many events in one millisecond
-def rfc3339(time_ms: int) -> bytes:
+def format_rfc3339(time_ms: int) -> bytes:
     """Formats `time_ms` as RFC 3339 in UTC with milliseconds, for example 2014-11-12T17:00:00.000Z."""
     return b"%b.%03dZ" % (_format_second(time_ms // 1000), time_ms % 1000)
 

@@ -47,10 +47,10 @@ def explain_incompatibilities(reader: Any, writer: Any, *, logical: bool = True,
     the symbols of the writer's Enum. Without it, only the encoding counts, as in Avro itself. With `as_json`, the data
     is JSON: names of types do not count, and text and bytes differ.
     """
-    return [str(reason) for reason in incompatibilities(reader, writer, logical=logical, as_json=as_json)]
+    return [str(reason) for reason in find_incompatibilities(reader, writer, logical=logical, as_json=as_json)]
 
 
-def incompatibilities(
+def find_incompatibilities(
     reader: Any, writer: Any, *, logical: bool = True, as_json: bool = False
 ) -> list[Incompatibility]:
     """Returns the fields for which data of the schema `writer` cannot be read with `reader`, each with a reason.
@@ -120,16 +120,16 @@ class _Comparison:
                 # Only one branch can be a string, so its problem is more useful than a message that no branch matches.
                 if not reasons or branch.type == writer.type == "string":
                     return reasons
-            return [_mismatch(reader, writer)]
+            return [_describe_mismatch(reader, writer)]
         if reader.type == writer.type == "array":
             return _prefix_paths("[]", self.compare(reader.items, writer.items))
         if reader.type == writer.type == "map":
             return _prefix_paths("{}", self.compare(reader.values, writer.values))
         if self._json and reader.type != writer.type and "bytes" in (reader.type, writer.type):
-            return [_mismatch(reader, writer)]  # Avro reads one as the other, but in JSON bytes are Base64
+            return [_describe_mismatch(reader, writer)]  # Avro reads one as the other, but in JSON bytes are Base64
         is_named = reader.type == writer.type and reader.type in NAMED_TYPES
         if is_named and not self._json and not self._rules.schema_name_equals(reader, writer):
-            return [_mismatch(reader, writer)]
+            return [_describe_mismatch(reader, writer)]
         if reader.type == writer.type and reader.type in ("record", "error"):
             return self._compare_records(reader, writer)
         result = self._checker.get_compatibility(reader, writer)
@@ -141,9 +141,9 @@ class _Comparison:
                         "", f"may be {unknown}, which the reader does not know and for which it has no default"
                     )
                 ]
-            return [_mismatch(reader, writer)]
+            return [_describe_mismatch(reader, writer)]
         if self._logical and any(reader.props.get(name) != writer.props.get(name) for name in _LOGICAL):
-            return [_mismatch(reader, writer)]
+            return [_describe_mismatch(reader, writer)]
         return _compare_symbols(reader.props, writer.props) if self._logical else []
 
     def _compare_records(self, reader: Any, writer: Any) -> list[Incompatibility]:
@@ -161,7 +161,7 @@ class _Comparison:
         return self._compared[pair]
 
 
-def _mismatch(reader: Any, writer: Any) -> Incompatibility:
+def _describe_mismatch(reader: Any, writer: Any) -> Incompatibility:
     names = [describe(expand_names(schema.to_json())) for schema in (writer, reader)]
     return Incompatibility("", f"is {names[0]}, but the reader expects {names[1]}")
 
@@ -174,7 +174,7 @@ def _compare_encrypted(reader: Any, writer: Any) -> list[Incompatibility]:
     if reader is None or writer is None:
         text = "is encrypted in only one of the versions; use a new field name for this change"
         return [Incompatibility("", text)]
-    return incompatibilities(reader, writer)
+    return find_incompatibilities(reader, writer)
 
 
 def _compare_symbols(reader: Any, writer: Any) -> list[Incompatibility]:
@@ -241,7 +241,7 @@ class Problem(NamedTuple):
     """What was expected, what was found, what to do next."""
 
 
-def frozen_path(directory: Path, cls: type[Event]) -> Path:
+def get_frozen_path(directory: Path, cls: type[Event]) -> Path:
     """Returns the path of the file in `directory` that stores the current schema version of the event class `cls`."""
     return directory / cls.__event__.type / f"v{cls.__event__.version}.avsc"
 
@@ -253,7 +253,7 @@ def freeze(directory: Path, classes: Iterable[type[Event]]) -> list[Path]:
     """
     paths = []
     for cls in classes:
-        path = frozen_path(directory, cls)
+        path = get_frozen_path(directory, cls)
         if not path.exists():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(json.dumps(avro.build_schema(cls), indent=2) + "\n")
@@ -281,7 +281,7 @@ def check(directory: Path, classes: Iterable[type[Event]]) -> list[Problem]:
 
 def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
     declaration = cls.__event__
-    current_path = frozen_path(directory, cls)
+    current_path = get_frozen_path(directory, cls)
     if not current_path.exists():
         return [
             Problem(declaration.type, current_path, "not frozen yet; run `sixfold schema freeze` and commit the file")
@@ -294,7 +294,7 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
             return [Problem(declaration.type, path, f"not a readable schema: {error}; restore it from version control")]
     problems = []
     generated, as_json = avro.build_schema(cls), declaration.format != "avro"
-    if avro.declared_form(generated) != avro.declared_form(frozen[declaration.version]):
+    if avro.to_declared_form(generated) != avro.to_declared_form(frozen[declaration.version]):
         problems.append(
             Problem(
                 declaration.type,
@@ -393,10 +393,10 @@ def find_violations(
     violations: list[Violation] = []
     for version, old in older if level.transitive else older[-1:]:
         if level.backward:
-            reasons = incompatibilities(new, old, logical=logical, as_json=as_json)
+            reasons = find_incompatibilities(new, old, logical=logical, as_json=as_json)
             violations += (Violation(version, "BACKWARD", reason.path, reason.text) for reason in reasons)
         if level.forward:
-            reasons = incompatibilities(old, new, logical=logical, as_json=as_json)
+            reasons = find_incompatibilities(old, new, logical=logical, as_json=as_json)
             violations += (Violation(version, "FORWARD", reason.path, reason.text) for reason in reasons)
     return tuple(violations)
 
@@ -447,7 +447,11 @@ class _Differences:
         elif kinds[0] == "fixed":
             yield from self._diff_named(old, new, path)
             yield from _diff_attribute(old, new, "size", path)
-        if not isinstance(old, list) and kinds[0] == kinds[1] and _logical(old) != _logical(new):
+        if (
+            not isinstance(old, list)
+            and kinds[0] == kinds[1]
+            and _get_logical_attributes(old) != _get_logical_attributes(new)
+        ):
             yield Change(path, "type", describe(old), describe(new))
 
     def _diff_named(self, old: Any, new: Any, path: str) -> Iterator[Change]:
@@ -492,5 +496,5 @@ def _unwrap_optional(schema: Any) -> Any:
     return None
 
 
-def _logical(schema: Any) -> Any:
+def _get_logical_attributes(schema: Any) -> Any:
     return [schema.get(name) for name in _LOGICAL] if isinstance(schema, dict) else [None] * len(_LOGICAL)

@@ -50,7 +50,7 @@ class EventDefinitionError(TypeError):
     """The declaration of an event class is invalid. The message names the class and the fix."""
 
 
-def type_name(class_name: str) -> str:
+def derive_type_name(class_name: str) -> str:
     """Derives an event type's name from its class name: `OrderPlaced` becomes `order.placed`."""
     return ".".join(word.lower() for word in _WORD.findall(class_name))
 
@@ -74,7 +74,7 @@ class EventMeta(msgspec.StructMeta):
         rename: Rename = None,
     ) -> EventMeta:
         cls = super().__new__(mcls, name, bases, namespace, frozen=True, kw_only=True, rename=rename)
-        event_type = type or type_name(name)
+        event_type = type or derive_type_name(name)
         if compatibility not in ("BACKWARD", "FULL"):
             raise EventDefinitionError(f"{name}: compatibility is {compatibility!r}, expected BACKWARD or FULL")
         if version < 1:
@@ -233,25 +233,27 @@ def get_encrypted_fields(cls: type[Event]) -> Mapping[str, Field]:
             if isinstance(metadata, Field) and metadata.encrypted
         ]
         inner = typing.get_args(hint)[0] if typing.get_origin(hint) is typing.Annotated else hint
-        where = f"{cls.__name__}.{name}"
+        field_path = f"{cls.__name__}.{name}"
         if _declares(inner, "encrypted", set()):
             raise EventDefinitionError(
-                f"{where}: only top-level fields of an event can be encrypted; encrypt the whole field"
+                f"{field_path}: only top-level fields of an event can be encrypted; encrypt the whole field"
             )
         if not declared:
             continue
         if cls.__event__.format != "avro":
-            raise EventDefinitionError(f"{where}: encrypted fields exist only in Avro; remove format=")
+            raise EventDefinitionError(f"{field_path}: encrypted fields exist only in Avro; remove format=")
         if name == cls.__event__.key:
-            raise EventDefinitionError(f"{where}: the record's key is never encrypted; choose another field as key=")
+            raise EventDefinitionError(
+                f"{field_path}: the record's key is never encrypted; choose another field as key="
+            )
         if _declares(hint, "aliases", set()):
             raise EventDefinitionError(
-                f"{where}: an encrypted field and its parts cannot be renamed; keep the old name, and remove aliases="
+                f"{field_path}: an encrypted field and its parts cannot be renamed; keep the old name, and remove aliases="
             )
         labels = declared[0].labels
         if len(labels) > LABELS_MAX or any(label.startswith(RESERVED_LABEL_PREFIX) for label in labels):
             raise EventDefinitionError(
-                f"{where}: expected at most {LABELS_MAX} labels, none starting with {RESERVED_LABEL_PREFIX!r}"
+                f"{field_path}: expected at most {LABELS_MAX} labels, none starting with {RESERVED_LABEL_PREFIX!r}"
             )
         fields[name] = declared[0]
     return fields

@@ -58,7 +58,7 @@ def as_read_by(reader: Any, writer: Any) -> Any:
     fastavro converts values by the writer's logical types only. With the copy, it returns the types that the reader
     expects.
     """
-    records = {_short_name(definition["name"]): definition for definition in _records(reader)}
+    records = {_strip_namespace(definition["name"]): definition for definition in _iter_records(reader)}
     return _adapt_writer(writer, reader, records, "")
 
 
@@ -68,7 +68,7 @@ def as_written_by(reader: Any, writer: Any) -> Any:
     Where `writer` has an enum or a fixed and `reader` has a string or bytes, the copy gets the writer's type. Returns
     `reader` itself if `writer` has no enum or fixed.
     """
-    named_types = {_short_name(definition["name"]): definition for definition in _definitions(writer)}
+    named_types = {_strip_namespace(definition["name"]): definition for definition in _iter_definitions(writer)}
     if not any(definition["type"] in _NAMED_VALUES for definition in named_types.values()):
         return reader
     return _adapt_reader(reader, writer, named_types, set())
@@ -89,7 +89,7 @@ def _adapt_reader(reader: Any, writer: Any, named_types: dict[str, Any], used: s
         branches = [branch for branch in writer if branch != "null"]
         return _adapt_reader(reader, branches[0], named_types, used) if len(branches) == 1 else reader
     if isinstance(writer, str):
-        writer = named_types.get(_short_name(writer), writer)
+        writer = named_types.get(_strip_namespace(writer), writer)
     kind = writer["type"] if isinstance(writer, dict) else writer
     target = reader["type"] if isinstance(reader, dict) else reader
     if _NAMED_VALUES.get(kind) == target:
@@ -121,25 +121,25 @@ def _adapt_reader(reader: Any, writer: Any, named_types: dict[str, Any], used: s
     return {**reader, "fields": fields}
 
 
-def _definitions(schema: Any) -> Iterator[Any]:
+def _iter_definitions(schema: Any) -> Iterator[Any]:
     """All named types that are defined in `schema`."""
     if isinstance(schema, list):
         for branch in schema:
-            yield from _definitions(branch)
+            yield from _iter_definitions(branch)
     elif isinstance(schema, dict):
         if "name" in schema:
             yield schema
         for field in schema.get("fields", ()):
-            yield from _definitions(field["type"])
-        yield from _definitions(schema.get("items", schema.get("values")))
+            yield from _iter_definitions(field["type"])
+        yield from _iter_definitions(schema.get("items", schema.get("values")))
 
 
-def _records(schema: Any) -> Iterator[Any]:
+def _iter_records(schema: Any) -> Iterator[Any]:
     """Yields all Avro record types that are defined in `schema`."""
-    return (definition for definition in _definitions(schema) if definition["type"] == "record")
+    return (definition for definition in _iter_definitions(schema) if definition["type"] == "record")
 
 
-def _short_name(name: str) -> str:
+def _strip_namespace(name: str) -> str:
     return name.rpartition(".")[2]
 
 
@@ -153,7 +153,7 @@ def _adapt_writer(writer: Any, reader: Any, records: dict[str, Any], path: str) 
         # Avro matches records by name, and a type that is used twice is defined only once.
         reader_types = {
             name: field["type"]
-            for field in records.get(_short_name(writer["name"]), {"fields": ()})["fields"]
+            for field in records.get(_strip_namespace(writer["name"]), {"fields": ()})["fields"]
             for name in (field["name"], *field.get("aliases", ()))
         }
         fields = [
@@ -210,15 +210,15 @@ def _adapt_value(writer: Any, kind: Any, reader: Any, path: str) -> Any:
     return without_logical
 
 
-def _nanos_to_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
+def _read_nanos_as_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
     return EPOCH + datetime.timedelta(microseconds=value // 1000)
 
 
-def _date_to_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
+def _read_date_as_datetime(value: int, _writer: Any, _reader: Any) -> datetime.datetime:
     return EPOCH + datetime.timedelta(days=value)
 
 
-def _decimal_to_text(value: bytes, writer: Any, _reader: Any) -> str:
+def _read_decimal_as_text(value: bytes, writer: Any, _reader: Any) -> str:
     scale = writer.get("scale", 0)
     if max(len(value), scale) > DECIMAL_MAX:
         raise ValueError(
@@ -240,9 +240,9 @@ def _reject(_value: int, writer: Any, _reader: Any) -> Any:
 # This is how fastavro supports additional logical types.
 fastavro.read.LOGICAL_READERS.update(
     {
-        f"long-{_PREFIX}timestamp-nanos": _nanos_to_datetime,
-        f"int-{_PREFIX}date": _date_to_datetime,
-        f"bytes-{_PREFIX}decimal": _decimal_to_text,
+        f"long-{_PREFIX}timestamp-nanos": _read_nanos_as_datetime,
+        f"int-{_PREFIX}date": _read_date_as_datetime,
+        f"bytes-{_PREFIX}decimal": _read_decimal_as_text,
         f"int-{_PREFIX}rejected": _reject,
         f"long-{_PREFIX}rejected": _reject,
     }

@@ -46,7 +46,7 @@ class ProtobufCodec:
         """Name of the message with its package."""
         self.position = _encode_position(descriptor)
         """Position of the message in its file, as records contain it after the schema id."""
-        self._read = _struct_converter(inspect.type_info(cls), descriptor, {})
+        self._read = _build_struct_converter(inspect.type_info(cls), descriptor, {})
 
     def add_message_index(self, schema_prefix: avro.SchemaIdPrefix) -> avro.SchemaIdPrefix:
         """Returns the schema id prefix `schema_prefix`, extended by the index of the message type in its `.proto` file.
@@ -66,7 +66,7 @@ class ProtobufCodec:
         """
         header = next((data for name, data in headers if name == avro.HEADER and data), None)
         prefixed = value if header is None else header
-        start = avro.schema_id_bytes(prefixed)
+        start = avro.count_schema_id_bytes(prefixed)
         if start == 0:
             return value
         # Some producers do not use the short form of the first position.
@@ -138,10 +138,10 @@ def _encode_position(descriptor: Any) -> bytes:
         siblings = descriptor.file.message_types_by_name.values() if outer is None else outer.nested_types
         path.insert(0, [sibling.name for sibling in siblings].index(descriptor.name))
         descriptor = outer
-    return b"\0" if path == [0] else b"".join(map(_varint, (len(path), *path)))
+    return b"\0" if path == [0] else b"".join(map(_encode_varint, (len(path), *path)))
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     """Encodes a non-negative integer as a zigzag varint of Protobuf."""
     number *= 2
     encoded = bytearray()
@@ -151,7 +151,7 @@ def _varint(number: int) -> bytes:
     return bytes([*encoded, number])
 
 
-def _struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Converter]) -> Converter:
+def _build_struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Converter]) -> Converter:
     """Returns a function that converts a Protobuf message to a dict with the fields of the msgspec struct `kind`.
 
     `converters` caches these functions, so that recursive types work.
@@ -185,19 +185,19 @@ def _struct_converter(kind: Any, descriptor: Any, converters: dict[Any, Converte
                 f"its fields are: {field_names}"
             )
         nullable = info.required and getattr(info.type, "includes_none", False)
-        fields.append((field.name, field.has_presence, nullable, _field_converter(info.type, field, converters)))
+        fields.append((field.name, field.has_presence, nullable, _build_field_converter(info.type, field, converters)))
     return read
 
 
-def _field_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
+def _build_field_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
-        convert = _value_converter(kind, field.message_type.fields_by_name["value"], converters)
+        convert = _build_value_converter(kind, field.message_type.fields_by_name["value"], converters)
         return lambda values: {key: convert(values[key]) for key in values}
-    convert = _value_converter(kind, field, converters)
+    convert = _build_value_converter(kind, field, converters)
     return (lambda values: [convert(value) for value in values]) if field.is_repeated else convert
 
 
-def _value_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
+def _build_value_converter(kind: Any, field: Any, converters: dict[Any, Converter]) -> Converter:
     """Returns a function that converts one value of a Protobuf field so that it fits the Python type `kind`."""
     if field.enum_type is not None:
         names = {number: enum_value.name for number, enum_value in field.enum_type.values_by_number.items()}
@@ -206,7 +206,7 @@ def _value_converter(kind: Any, field: Any, converters: dict[Any, Converter]) ->
         return lambda value: value
     struct = _find_struct(kind)
     if struct is not None:
-        return _struct_converter(struct, field.message_type, converters)
+        return _build_struct_converter(struct, field.message_type, converters)
     if field.message_type.file.name == "google/protobuf/wrappers.proto":
         return operator.attrgetter("value")
     from google.protobuf import json_format

@@ -99,7 +99,7 @@ class TypeRegistry:
 
     def _store(self, identifier: avro.Identifier, schema: Schema, origin: str) -> None:
         if identifier in self._schemas:
-            texts = [canonical.to_text(avro.wire_form(version)) for version in (schema, self._schemas[identifier])]
+            texts = [canonical.to_text(avro.to_wire_form(version)) for version in (schema, self._schemas[identifier])]
             if texts[0] != texts[1]:
                 # Ids have 31 bits. With a thousand schemas, the probability of a collision is 1 in 4,000.
                 raise SchemaConflictError(
@@ -117,7 +117,7 @@ class TypeRegistry:
         """
         self._add(identifier, schema, f"schema {identifier}")
 
-    def schema(self, identifier: avro.Identifier) -> Schema | None:
+    def find_schema(self, identifier: avro.Identifier) -> Schema | None:
         """The schema for `identifier`; None if this process does not know it."""
         source = self._resolve_id(identifier)
         return None if source is None else self._schemas[source]
@@ -213,7 +213,7 @@ class TypeRegistry:
     def get_record_schema(self, value: bytes, headers: Iterable[cloudevents.Header]) -> Schema | None:
         """Returns the schema that a record names by its id. Returns None if there is no id or the schema is unknown."""
         try:
-            return self.schema(avro.read_schema_id(value, headers).identifier)
+            return self.find_schema(avro.read_schema_id(value, headers).identifier)
         except DecodeError:
             return None
 
@@ -223,7 +223,7 @@ class TypeRegistry:
         Raises DecodeError if it is not Avro, and UnknownSchemaError if this process does not know its schema.
         """
         identifier, _ = avro.read_schema_id(value, headers)
-        schema = self.schema(identifier)
+        schema = self.find_schema(identifier)
         if schema is None:
             raise UnknownSchemaError(f"unknown schema id {identifier}", identifier)
         return str(schema.get("name", "")).rpartition(".")[2]
@@ -257,7 +257,7 @@ class TypeRegistry:
         The result differs from `identifier` if the caller passes the GUID of a schema that was added under another id.
         """
         if isinstance(identifier, uuid.UUID) and identifier not in self._schemas:
-            return self._by_guid().get(identifier)
+            return self._index_by_guid().get(identifier)
         return identifier if identifier in self._schemas else None
 
     def _add_frozen(self, cls: type[Event]) -> str:
@@ -267,7 +267,9 @@ class TypeRegistry:
         """
         unreadable = ""
         paths = {
-            path for directory in frozen_directories(cls) for path in (directory / cls.__event__.type).glob("v*.avsc")
+            path
+            for directory in list_frozen_directories(cls)
+            for path in (directory / cls.__event__.type).glob("v*.avsc")
         }
         for path in sorted(paths - self._frozen):
             try:
@@ -278,11 +280,12 @@ class TypeRegistry:
                 unreadable += f"; cannot use {path}: {error}"
         return unreadable
 
-    def _by_guid(self) -> dict[uuid.UUID, avro.Identifier]:
+    def _index_by_guid(self) -> dict[uuid.UUID, avro.Identifier]:
         """Returns the ids of all known schemas by GUID. The map is built when the first record with a GUID arrives."""
         if self._guids is None:
             self._guids = {
-                canonical.guid(canonical.to_text(schema)): identifier for identifier, schema in self._schemas.items()
+                canonical.compute_guid(canonical.to_text(schema)): identifier
+                for identifier, schema in self._schemas.items()
             }
         return self._guids
 
@@ -294,18 +297,18 @@ def _extract_json(cls: type[Event], value: bytes, headers: Iterable[cloudevents.
         return event.data
     content_type = cloudevents.get_content_type(headers)
     if content_type.endswith(b"json"):
-        return value[avro.schema_id_bytes(value) :]
+        return value[avro.count_schema_id_bytes(value) :]
     if content_type.endswith(b"avro"):
         return None
     if cls.__event__.format == "protobuf":
         return None
     if cls.__event__.format != "avro":
-        start = avro.schema_id_bytes(value)
+        start = avro.count_schema_id_bytes(value)
         return value[start:] if start == 0 or value[start : start + 1] == b"{" else None
     return value if value[:1] == b"{" and all(name != avro.HEADER for name, _ in headers) else None
 
 
-def frozen_directories(cls: type[Event]) -> list[Path]:
+def list_frozen_directories(cls: type[Event]) -> list[Path]:
     """Returns the directories in which `sixfold schema freeze` may have stored schema files of `cls`.
 
     These are the directories named `schemas` beside its module and beside each enclosing package.

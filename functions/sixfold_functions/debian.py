@@ -84,7 +84,7 @@ class Programs:
         return match.group() if match else output.splitlines()[0]
 
 
-def cache_directory() -> Path:
+def get_cache_directory() -> Path:
     """Returns the directory into which packages are unpacked."""
     return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")) / "sixfold" / "debian"
 
@@ -118,7 +118,7 @@ def fetch(name: str, packages: Sequence[str]) -> Programs:
     for tool in ("apt-get", "apt-cache", "dpkg", "dpkg-query"):
         if shutil.which(tool) is None:
             raise PackageError(f"{name} comes from Debian's packages, and this machine has no {tool}")
-    cache = cache_directory()
+    cache = get_cache_directory()
     home = cache / f"{name}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:12]}"
     lock = FileLock(cache / "apt.lock")
     try:
@@ -140,10 +140,10 @@ def _is_usable(home: Path) -> bool:
         libraries = (home / _SYSTEM_LIBRARIES).read_text().split()
     except FileNotFoundError:
         return False
-    return _installed_packages().issuperset(libraries)
+    return _list_installed_packages().issuperset(libraries)
 
 
-def _installed_packages() -> set[str]:
+def _list_installed_packages() -> set[str]:
     """Returns the names of the installed packages, without those for a foreign architecture."""
     architectures = ("all", _run(["dpkg", "--print-architecture"]).strip())
     listing = _run(["dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status} ${Architecture}\\n"])
@@ -230,7 +230,7 @@ def _unpack(home: Path, names: Sequence[str], apt: _Apt, wait: Wait) -> None:
     wait.update("resolving dependencies")
     packages = apt.show(apt.resolve(names, on_empty_system=True))
     sources = {package.source for package in packages if package.name in names}
-    usable = _installed_packages() - apt.resolve(names, on_empty_system=False)
+    usable = _list_installed_packages() - apt.resolve(names, on_empty_system=False)
     downloads, system_libraries = [], []
     for package in packages:
         if package.source in sources or (package.is_library and package.name not in usable):
@@ -243,7 +243,7 @@ def _unpack(home: Path, names: Sequence[str], apt: _Apt, wait: Wait) -> None:
     shutil.rmtree(draft, ignore_errors=True)
     draft.mkdir(parents=True)
     total_mb = sum(package.size_bytes for package in downloads) / 1e6
-    wait.reason = lambda: f"downloading, {_size_bytes(draft) / 1e6:.1f} of {total_mb:.1f} MB"
+    wait.reason = lambda: f"downloading, {_measure_size_bytes(draft) / 1e6:.1f} of {total_mb:.1f} MB"
     apt.download([package.name for package in downloads], draft)
     for archive in sorted(draft.glob("*.deb")):
         wait.update(f"unpacking {archive.name.partition('_')[0]}")
@@ -256,7 +256,7 @@ def _unpack(home: Path, names: Sequence[str], apt: _Apt, wait: Wait) -> None:
     shutil.rmtree(draft)
 
 
-def _size_bytes(directory: Path) -> int:
+def _measure_size_bytes(directory: Path) -> int:
     """Returns the size of the archives in `directory`; 0 if one is removed meanwhile."""
     try:
         return sum(archive.stat().st_size for archive in directory.glob("*.deb"))

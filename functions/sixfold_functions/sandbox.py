@@ -35,7 +35,7 @@ _NOT_FOUND = 127
 """Exit code of a shell that cannot find a program."""
 
 
-def wrapper(
+def build_wrapper(
     data_dir: Path,
     temporary: Path,
     *,
@@ -57,10 +57,10 @@ def wrapper(
     if unavailable_reason():
         return ()
     return (
-        *_namespaces(survives_parent=survives_parent),
+        *_build_namespace_arguments(survives_parent=survives_parent),
         *("--bind", str(temporary), "/tmp"),  # noqa: S108 (the sandbox's own)
         *("--bind", str(temporary), "/var/tmp"),  # noqa: S108
-        *_read_only(_tools()),
+        *_read_only(_list_tool_paths()),
         *_hide_private_files("/etc"),
         *("--tmpfs", str(data_dir)),
         *(part for path in readable for part in ("--ro-bind", str(path), str(path))),
@@ -85,7 +85,7 @@ def unavailable_reason() -> str:
     """Returns why sandboxes do not work on this machine, and how to fix that; empty if they work."""
     if shutil.which("bwrap") is None:
         return "there is no bubblewrap; install it (Debian: `apt install bubblewrap`) and start Sixfold again"
-    command = (*_namespaces(), *_read_only(_tools()), "--", "/bin/sh", "-c", ":")
+    command = (*_build_namespace_arguments(), *_read_only(_list_tool_paths()), "--", "/bin/sh", "-c", ":")
     try:
         subprocess.run(command, check=True, capture_output=True, timeout=_PROBE_TIMEOUT_S, stdin=subprocess.DEVNULL)
     except subprocess.CalledProcessError as error:
@@ -139,7 +139,7 @@ def _is_in(group: int, pid: int) -> bool:
     return False
 
 
-def _namespaces(*, survives_parent: bool = False) -> tuple[str, ...]:
+def _build_namespace_arguments(*, survives_parent: bool = False) -> tuple[str, ...]:
     # The machine's /proc is mounted read-only, because root could change kernel settings through it.
     processes = (
         ("--ro-bind", "/proc", "/proc")
@@ -150,7 +150,7 @@ def _namespaces(*, survives_parent: bool = False) -> tuple[str, ...]:
     return (program, "--unshare-user", "--unshare-ipc", "--cap-drop", "ALL", *processes, "--dev", "/dev")
 
 
-def _tools() -> list[Path]:
+def _list_tool_paths() -> list[Path]:
     """Returns the paths that a sandbox may read: system directories, Python, and the directories in `PATH`."""
     certificate_paths = [os.environ[name] for name in _FILE_VARIABLES if os.environ.get(name)]
     # Version managers (pyenv, asdf, mise) keep the programs beside a directory `shims`, which is what PATH names.

@@ -42,9 +42,9 @@ class Backoff:
     def next_delay_s(self) -> float:
         """Counts a failure, and returns the delay before the next attempt."""
         self.failures += 1
-        return self.delay_s(self.failures)
+        return self.compute_delay_s(self.failures)
 
-    def delay_s(self, failures: int) -> float:
+    def compute_delay_s(self, failures: int) -> float:
         """Returns the delay after `failures` consecutive failures (at least 1), for a caller that counts them itself."""
         doublings = min(failures - 1, _DOUBLINGS_MAX)
         delay_s = min(self.first_s * 2.0**doublings, self.max_s)

@@ -117,7 +117,7 @@ class Capability:
     """With `in_every_zone`: names of its functions and services that `sixfold up` starts only in the home zone."""
 
 
-def platform_warning(capabilities: Iterable[Capability]) -> str:
+def format_platform_warning(capabilities: Iterable[Capability]) -> str:
     """Returns a warning that names the capabilities that cannot work on this operating system; empty if all can."""
     names = [capability.name for capability in capabilities if capability.needs_linux]
     if not names or platform.has_procfs():
@@ -161,7 +161,7 @@ def resolve(reference: str) -> Any:
 
 def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:
     """Imports the capability's handlers, and returns its functions in the order of definition."""
-    return functions_in(resolve(capability.handlers)) if capability.handlers else ()
+    return find_functions(resolve(capability.handlers)) if capability.handlers else ()
 
 
 def load_services(capability: Capability) -> tuple[Service, ...]:
@@ -170,7 +170,7 @@ def load_services(capability: Capability) -> tuple[Service, ...]:
     return tuple({id(value): value for value in attributes.values() if isinstance(value, Service)}.values())
 
 
-def functions_in(module: types.ModuleType) -> tuple[AnyFunction, ...]:
+def find_functions(module: types.ModuleType) -> tuple[AnyFunction, ...]:
     """The `Function` objects among a module's attributes, without duplicates."""
     return tuple({id(value): value for value in vars(module).values() if isinstance(value, Function)}.values())
 

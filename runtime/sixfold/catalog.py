@@ -171,7 +171,7 @@ class Catalog:
     @functools.cached_property
     def topics(self) -> tuple[TopicSpec, ...]:
         """Topics of all capabilities and functions."""
-        return self.topics_on({})
+        return self.resolve_topics({})
 
     @functools.cached_property
     def topic_settings(self) -> dict[str, TopicSpec]:
@@ -186,17 +186,17 @@ class Catalog:
                     declared[spec.name] = spec
         return declared
 
-    def topics_on(self, existing: Mapping[str, TopicSpec]) -> tuple[TopicSpec, ...]:
+    def resolve_topics(self, existing: Mapping[str, TopicSpec]) -> tuple[TopicSpec, ...]:
         """Returns the topics of all capabilities and functions, for a bus that already has the topics `existing`.
 
         An existing topic keeps its settings, unless a capability declares non-default ones. A function's retry and
         dead-letter topics are made large enough for its input topics, including those that match its patterns.
         """
         events = (cls for capability in self.capabilities for cls in load_events(capability))
-        required = topics.required_topics(self.functions.values(), self.topic_settings, existing, events)
-        return tuple({**topics.declared_settings(self.topic_settings, existing), **required}.values())
+        required = topics.collect_required_topics(self.functions.values(), self.topic_settings, existing, events)
+        return tuple({**topics.resolve_declared_settings(self.topic_settings, existing), **required}.values())
 
-    def topics_to_create(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:
+    def list_topics_to_create(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:
         """Returns the topics to pass to `create_topics` on a bus that already has the topics `existing`.
 
         These are the missing topics. A topic whose partition count differs from its declaration is also included, so
@@ -204,7 +204,7 @@ class Catalog:
         """
         return [
             spec
-            for spec in self.topics_on(existing)
+            for spec in self.resolve_topics(existing)
             if spec.name not in existing or spec.partitions != existing[spec.name].partitions
         ]
 

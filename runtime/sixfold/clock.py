@@ -66,7 +66,7 @@ def now_ms(clock: Clock) -> int:
     return int(clock.now() * 1000)
 
 
-def until_tick_s(now_s: float, every_s: float) -> float:
+def compute_tick_delay_s(now_s: float, every_s: float) -> float:
     """Returns how long periodic work should sleep: the seconds from `now_s` to the next multiple of `every_s`.
 
     A multiple that is at most a tenth of `every_s` away is skipped. All periodic tasks thus wake at the same moments,

@@ -95,7 +95,7 @@ def read_token(path: Path) -> str:
     return text
 
 
-def signing_key(path: Path, *, kind: str, name: str) -> tuple[str, str]:
+def read_signing_key(path: Path, *, kind: str, name: str) -> tuple[str, str]:
     """Returns the access key id and the secret with which the owner of the token in the file `path` signs requests.
 
     The id is `KIND-NAME`. The secret is the token's SHA-256, because the gateway does not store the token itself.
@@ -151,7 +151,7 @@ class Verifier:
         self._mtime_ns = -1
         self._is_mtime_stable = False
 
-    def principal(self, token: str) -> Principal | None:
+    def find_principal(self, token: str) -> Principal | None:
         """Returns the owner of `token`, or None. Compares its hash with all stored hashes in constant time."""
         if not token or len(token) > _TOKEN_CHARS_MAX:
             return None
@@ -163,10 +163,10 @@ class Verifier:
                 owner = principal
         return owner
 
-    def signer(self, access_key: str) -> tuple[str, Principal] | None:
+    def find_signer(self, access_key: str) -> tuple[str, Principal] | None:
         """Returns the secret key and the owner of an AWS access key id; None if the id is unknown.
 
-        The operator has the id "bootstrap", with the operator's token as the secret key. The function `signing_key`
+        The operator has the id "bootstrap", with the operator's token as the secret key. The function `read_signing_key`
         describes the other ids.
         """
         if access_key != BOOTSTRAP.removesuffix(".token"):
@@ -179,7 +179,7 @@ class Verifier:
             secret = read_token(self._directory / BOOTSTRAP)
         except CredentialError:
             return None
-        principal = self.principal(secret)
+        principal = self.find_principal(secret)
         return None if principal is None else (secret, principal)
 
     def _refresh(self) -> None:

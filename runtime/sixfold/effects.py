@@ -195,7 +195,7 @@ class Effects:
             traceparent=attributes.traceparent,
         )
         if process.tracing is not None:
-            system = tracing.messaging_system(process.bus_url)
+            system = tracing.get_messaging_system(process.bus_url)
             traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
             output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
         schema_prefix = process.registry.get_schema_prefix(type(event)) if isinstance(event, Event) else None
@@ -203,8 +203,8 @@ class Effects:
 
     def _derive_id(self, index: int) -> str:
         record = self.record
-        cause = cloudevents.source_key(record.topic, record.partition, record.offset, self.attributes)
-        return cloudevents.deterministic_id(self.function.name, cause, index)
+        cause = cloudevents.build_source_key(record.topic, record.partition, record.offset, self.attributes)
+        return cloudevents.derive_event_id(self.function.name, cause, index)
 
 
 class AssignedPartition(Protocol):

@@ -133,7 +133,7 @@ class FieldEncryptor:
         head = bytes([VERSION]) + len(blob).to_bytes(2, "big") + blob
         nonce = os.urandom(_NONCE_BYTES)
         return EncryptedValue(
-            head + nonce + _create_cipher(key).encrypt(nonce, text, _associated_data(cls, name, head))
+            head + nonce + _create_cipher(key).encrypt(nonce, text, _build_associated_data(cls, name, head))
         )
 
     async def _decrypt_field(self, cls: type[Event], name: str, field: Field, data: bytes) -> Any:
@@ -151,7 +151,7 @@ class FieldEncryptor:
         from cryptography.exceptions import InvalidTag
 
         try:
-            plaintext = cipher.decrypt(nonce, text, _associated_data(cls, name, data[:start]))
+            plaintext = cipher.decrypt(nonce, text, _build_associated_data(cls, name, data[:start]))
             return msgspec.json.decode(plaintext, type=info.type)
         except InvalidTag as error:
             raise _tampered_error(cls, name, "ciphertext of another field, or changed ciphertext") from error
@@ -197,7 +197,7 @@ def has_encrypted_fields(types: Iterable[type[Event]]) -> bool:
     return any(get_encrypted_fields(cls) for cls in types)
 
 
-def key_topics() -> tuple[str, str] | None:
+def get_key_topics() -> tuple[str, str] | None:
     """Returns the names of the topic for key requests to KMS and of the topic for its replies.
 
     Returns None if no installed capability provides keys for encrypted fields.
@@ -215,7 +215,7 @@ def emits_encrypted_fields(function: AnyFunction) -> bool:
     """
     for cls in function.on:
         for name in get_encrypted_fields(cls):
-            if _get_field_info(cls, name).encode_name in filters.event_fields(function.filter):
+            if _get_field_info(cls, name).encode_name in filters.collect_event_fields(function.filter):
                 raise errors.DeclarationError(
                     f"{function.name}: a filter cannot read the encrypted field {name}; test it in the handler"
                 )
@@ -268,7 +268,7 @@ def _get_field_info(cls: type[Event], name: str) -> msgspec.structs.FieldInfo:
     return next(info for info in msgspec.structs.fields(cls) if info.name == name)
 
 
-def _associated_data(cls: type[Event], name: str, head: bytes) -> bytes:
+def _build_associated_data(cls: type[Event], name: str, head: bytes) -> bytes:
     return b"sixfold field\0" + cls.__event__.type.encode() + b"\0" + name.encode() + b"\0" + head
 
 

@@ -23,14 +23,14 @@ class MissingExtraError(UsageError):
 
 
 @functools.cache
-def missing_modules(extra: str) -> tuple[str, ...]:
+def find_missing_modules(extra: str) -> tuple[str, ...]:
     """Returns the modules of `extra` that are not installed. Imports none of them."""
     return tuple(module for module in MODULES[extra] if importlib.util.find_spec(module) is None)
 
 
 def is_installed(extra: str | None) -> bool:
     """Whether all modules of `extra` are installed. None stands for the core, which always is."""
-    return extra is None or not missing_modules(extra)
+    return extra is None or not find_missing_modules(extra)
 
 
 def install_command(extra: str) -> str:
@@ -41,7 +41,7 @@ def install_command(extra: str) -> str:
 
 def require(extra: str | None, feature: str) -> None:
     """Raises MissingExtraError unless `extra` is installed. `feature` is the subject of the message."""
-    if extra is not None and (modules := missing_modules(extra)):
+    if extra is not None and (modules := find_missing_modules(extra)):
         raise MissingExtraError(
             f"{feature} needs the extra `{extra}`, which is not installed (missing: {', '.join(modules)}); "
             f"install it: {install_command(extra)}"

@@ -267,7 +267,7 @@ def _parse_operator(alternative: Mapping[str, Any], path: str) -> tuple[str, Any
     return name, operand, f"{path}.{name}"
 
 
-def _text_operand(operand: Any, path: str) -> str:
+def _require_text_operand(operand: Any, path: str) -> str:
     if not isinstance(operand, str):
         raise _pattern_error(path, "a text", operand)
     return operand
@@ -282,28 +282,28 @@ def _on_text(test: Callable[[str], bool]) -> Matcher:
     return lambda value: test(value) if isinstance(value, str) else isinstance(value, Decimal) and test(str(value))
 
 
-def _affix(method: str) -> Callable[[Any, str], Matcher]:
+def _make_affix_compiler(method: str) -> Callable[[Any, str], Matcher]:
     def build(operand: Any, path: str) -> Matcher:
         if isinstance(operand, Mapping):
             name, text, inner_path = _parse_operator(operand, path)
             if name != "equals-ignore-case":
                 raise _pattern_error(path, "a text or {'equals-ignore-case': text}", operand)
-            folded = _fold_case(_text_operand(text, inner_path))
+            folded = _fold_case(_require_text_operand(text, inner_path))
             return _on_text(lambda value: bool(getattr(_fold_case(value), method)(folded)))
-        affix = _text_operand(operand, path)
+        affix = _require_text_operand(operand, path)
         return _on_text(lambda value: bool(getattr(value, method)(affix)))
 
     return build
 
 
-def _ignore_case(operand: Any, path: str) -> Matcher:
-    folded = _fold_case(_text_operand(operand, path))
+def _compile_ignore_case(operand: Any, path: str) -> Matcher:
+    folded = _fold_case(_require_text_operand(operand, path))
     return _on_text(lambda value: _fold_case(value) == folded)
 
 
-def _wildcard(operand: Any, path: str) -> Matcher:
+def _compile_wildcard(operand: Any, path: str) -> Matcher:
     parts: list[str] = [""]
-    text, index = _text_operand(operand, path), 0
+    text, index = _require_text_operand(operand, path), 0
     while index < len(text):
         if text[index] == "\\":
             if text[index + 1 : index + 2] not in ("*", "\\"):
@@ -319,10 +319,10 @@ def _wildcard(operand: Any, path: str) -> Matcher:
         index += 1
     if len(parts) - 1 > WILDCARDS_MAX:
         raise PatternError(f"{path}: {len(parts) - 1} stars in {text!r}, expected {WILDCARDS_MAX} or fewer")
-    return _on_text(_glob(parts))
+    return _on_text(_compile_glob(parts))
 
 
-def _glob(parts: Sequence[str]) -> Callable[[str], bool]:
+def _compile_glob(parts: Sequence[str]) -> Callable[[str], bool]:
     """Returns a test for a wildcard pattern. `parts` are the literal texts before, between and after its stars.
 
     The test takes linear time. A regular expression could backtrack.
@@ -358,7 +358,7 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _numeric(operand: Any, path: str) -> Matcher:
+def _compile_numeric(operand: Any, path: str) -> Matcher:
     if not isinstance(operand, (list, tuple)) or len(operand) not in (2, 4):
         raise _pattern_error(path, "an array such as ['>', 0] or ['>', 0, '<=', 5]", operand)
     bounds = []
@@ -379,8 +379,8 @@ def _numeric(operand: Any, path: str) -> Matcher:
     return matches
 
 
-def _cidr(operand: Any, path: str) -> Matcher:
-    if "/" not in _text_operand(operand, path):
+def _compile_cidr(operand: Any, path: str) -> Matcher:
+    if "/" not in _require_text_operand(operand, path):
         raise _pattern_error(path, "a network such as 10.0.0.0/24", operand)
     try:
         network = ipaddress.ip_network(operand, strict=False)
@@ -406,7 +406,7 @@ def _exists(operand: Any, path: str) -> Matcher:
 _EXCLUDABLE = ("prefix", "suffix", "wildcard", "equals-ignore-case")
 
 
-def _anything_but(operand: Any, path: str) -> Matcher:
+def _compile_anything_but(operand: Any, path: str) -> Matcher:
     if isinstance(operand, Mapping):
         name, texts, inner_path = _parse_operator(operand, path)
         if name not in _EXCLUDABLE:
@@ -424,14 +424,14 @@ def _anything_but(operand: Any, path: str) -> Matcher:
 
 
 _OPERATORS: dict[str, Callable[[Any, str], Matcher]] = {
-    "anything-but": _anything_but,
-    "cidr": _cidr,
-    "equals-ignore-case": _ignore_case,
+    "anything-but": _compile_anything_but,
+    "cidr": _compile_cidr,
+    "equals-ignore-case": _compile_ignore_case,
     "exists": _exists,
-    "numeric": _numeric,
-    "prefix": _affix("startswith"),
-    "suffix": _affix("endswith"),
-    "wildcard": _wildcard,
+    "numeric": _compile_numeric,
+    "prefix": _make_affix_compiler("startswith"),
+    "suffix": _make_affix_compiler("endswith"),
+    "wildcard": _compile_wildcard,
 }
 
 
@@ -461,7 +461,7 @@ class Filter:
                         f"{unknown[0]}: not a field of a record; expected one of {', '.join(FIELDS)}. "
                         f'Fields of the event are below "value": {{"value": {{{unknown[0]!r}: …}}}}'
                     )
-                pattern = dict(sorted(pattern.items(), key=lambda item: _cost(item[0])))
+                pattern = dict(sorted(pattern.items(), key=lambda item: _estimate_cost(item[0])))
             self._tests.append(compile_pattern(pattern))
 
     def admits(self, record: Record, decode: Callable[[], Event | None]) -> bool:
@@ -474,7 +474,7 @@ class Filter:
         return any(test(view) for test in self._tests)
 
 
-def event_fields(patterns: Sequence[Pattern]) -> set[str]:
+def collect_event_fields(patterns: Sequence[Pattern]) -> set[str]:
     """Returns the names of the event's top-level fields that the valid patterns `patterns` test."""
     values = (inner for pattern in patterns for name, inner in _items(pattern) if name == "value")
     return {name for inner in values if isinstance(inner, Mapping) for name, _ in _items(inner)}
@@ -491,7 +491,7 @@ def _items(pattern: Pattern) -> Iterator[tuple[str, Any]]:
                     yield from _items(choice)
 
 
-def _cost(name: str) -> int:
+def _estimate_cost(name: str) -> int:
     return FIELDS.index(name) if name in FIELDS else len(FIELDS)
 
 
@@ -527,7 +527,7 @@ class _RecordView(Mapping[str, Any]):
             attributes.update(
                 {h: _decode_text(data) for h, data in record.headers if h in ("traceparent", "tracestate")}
             )
-            return attributes if "id" in attributes else attributes | _structured_attributes(record)
+            return attributes if "id" in attributes else attributes | _parse_structured_attributes(record)
         if name == "key":
             return _decode_text(record.key)
         metadata = {
@@ -539,7 +539,7 @@ class _RecordView(Mapping[str, Any]):
         return metadata[name]
 
 
-def _structured_attributes(record: Record) -> dict[str, Any]:
+def _parse_structured_attributes(record: Record) -> dict[str, Any]:
     """Returns the attributes in the value of `record`, if that is a whole CloudEvent in JSON."""
     with contextlib.suppress(DecodeError):
         if record.value is not None and cloudevents.parse_structured(record.value, record.headers) is not None:

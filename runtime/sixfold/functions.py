@@ -254,7 +254,7 @@ class Function(Generic[P, R]):
         """Returns the topics that the function always reads: its input topics, and its retry topic if it uses one."""
         return (*self.topics, self.retry_topic) if self.uses_retry_topic else self.topics
 
-    def sources_among(self, names: Collection[str]) -> tuple[str, ...]:
+    def resolve_sources(self, names: Collection[str]) -> tuple[str, ...]:
         """Returns the topics that the function consumes, if `names` are the topics on the bus.
 
         These are its declared topics, the topics that match its patterns, and its retry topic if that is used or

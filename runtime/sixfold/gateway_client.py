@@ -35,7 +35,7 @@ class Signature(httpx.Auth):
         path, _, query = request.url.raw_path.decode().partition("?")
         signable = sigv4.Request(request.method, path, query, [("host", request.headers["host"])])
         request.headers.update(
-            sigv4.signed_headers(
+            sigv4.build_auth_headers(
                 self._access_key, self._secret, signable, request.content, SERVICE, REGION, self._clock.now()
             )
         )

@@ -61,7 +61,7 @@ def _needs_linux_error(purpose: str, feature: str) -> UnsupportedPlatformError:
 
 
 @functools.cache
-def _libc_function(name: str) -> Callable[..., int] | None:
+def _load_libc_function(name: str) -> Callable[..., int] | None:
     """Returns a function of the C library, or None if it has none. The function raises OSError if its result is -1."""
     try:
         import ctypes  # slow to import, and missing in a Python that was built without libffi
@@ -82,7 +82,7 @@ def _libc_function(name: str) -> Callable[..., int] | None:
 
 
 def _require_libc_function(name: str, purpose: str) -> Callable[..., int]:
-    if (function := _libc_function(name)) is None:
+    if (function := _load_libc_function(name)) is None:
         raise _needs_linux_error(purpose, f"{name}(2)")
     return function
 
@@ -138,7 +138,7 @@ def create_memory_file(name: str) -> int:
 
 
 def open_path(path: Path) -> int:
-    """Returns a descriptor for `descriptor_path`. It needs no permission to read the file or directory.
+    """Returns a descriptor for `get_descriptor_path`. It needs no permission to read the file or directory.
 
     Raises OSError and UnsupportedPlatformError.
     """
@@ -147,7 +147,7 @@ def open_path(path: Path) -> int:
     return os.open(path, os.O_PATH)
 
 
-def descriptor_path(descriptor: int) -> Path:
+def get_descriptor_path(descriptor: int) -> Path:
     """Returns a path that opens the file of `descriptor` again, also in a program that inherits the descriptor.
 
     Raises UnsupportedPlatformError.
@@ -203,7 +203,7 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
 
 
 @contextlib.contextmanager
-def socket_address(path: Path) -> Iterator[str]:
+def open_socket_address(path: Path) -> Iterator[str]:
     """Yields an address to bind or connect the Unix socket `path`, even if the path is too long for an address.
 
     The address is valid only in this process and in the block. Raises OSError.
@@ -213,7 +213,7 @@ def socket_address(path: Path) -> Iterator[str]:
     elif has_procfs() and hasattr(os, "O_PATH"):
         descriptor = open_path(path.parent)
         try:
-            yield str(descriptor_path(descriptor) / path.name)
+            yield str(get_descriptor_path(descriptor) / path.name)
         finally:
             os.close(descriptor)
     else:
@@ -259,10 +259,10 @@ def set_keepalive(connection: socket.socket, *, idle_s: int, timeout_s: int) -> 
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
-def _pidfd_syscall(number: int, *arguments: int) -> int:
+def _call_pidfd_syscall(number: int, *arguments: int) -> int:
     """Makes a system call for which Python or the C library may have no function."""
     unsupported = _needs_linux_error("watching a process", "pidfd_open(2) (Linux 5.3)")
-    syscall = _libc_function("syscall")
+    syscall = _load_libc_function("syscall")
     if syscall is None or sys.platform != "linux":  # the numbers mean other calls elsewhere
         raise unsupported
     try:
@@ -278,12 +278,12 @@ def open_process(pid: int) -> int:
 
     Raises ProcessLookupError, OSError and UnsupportedPlatformError.
     """
-    return _pidfd_syscall(_SYS_PIDFD_OPEN, pid, 0)
+    return _call_pidfd_syscall(_SYS_PIDFD_OPEN, pid, 0)
 
 
 def signal_process(descriptor: int, number: int) -> None:
     """Sends a signal to a process from `open_process`, even if its pid was reused. Raises ProcessLookupError."""
-    _pidfd_syscall(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+    _call_pidfd_syscall(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
 @functools.cache
@@ -331,7 +331,7 @@ def end_with_parent(parent: int, number: int) -> None:
             time.sleep(_PARENT_POLL_S)
         os.kill(os.getpid(), number)
 
-    if (prctl := _libc_function("prctl")) is None:
+    if (prctl := _load_libc_function("prctl")) is None:
         threading.Thread(target=watch, name="watch-parent", daemon=True).start()
         return
     prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
@@ -339,7 +339,7 @@ def end_with_parent(parent: int, number: int) -> None:
         os.kill(os.getpid(), number)
 
 
-def parent_death_hook(number: int) -> Callable[[], object]:
+def build_parent_death_hook(number: int) -> Callable[[], object]:
     """Returns a `preexec_fn` with which another program gets the signal `number` when this thread ends.
 
     Raises UnsupportedPlatformError.
@@ -378,7 +378,7 @@ def limit_memory(pid: int, bytes_max: int) -> None:
 
 def use_one_malloc_arena() -> None:
     """Makes all threads share their free memory. Does nothing without glibc. Source: mallopt(3)."""
-    if (mallopt := _libc_function("mallopt")) is not None:
+    if (mallopt := _load_libc_function("mallopt")) is not None:
         mallopt(_M_ARENA_MAX, 1)
 
 
@@ -426,7 +426,7 @@ def count_threads() -> int:
     return len(os.listdir("/proc/self/task"))
 
 
-def boot_id() -> bytes:
+def read_boot_id() -> bytes:
     """Returns a line that changes with each start of the machine. Raises UnsupportedPlatformError."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes()
@@ -449,7 +449,7 @@ def lock_holders(descriptor: int) -> set[int] | None:
     return {int(pid) for pid, file in locks if file.endswith(f":{inode}")}
 
 
-def file_system_type(path: Path) -> str | None:
+def find_file_system_type(path: Path) -> str | None:
     """Returns the type of the file system of `path`, such as `tmpfs`; None if the system does not list its mounts."""
     try:
         lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()

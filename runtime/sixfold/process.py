@@ -110,7 +110,7 @@ class Process:
         await reader.catch_up(age_s_max=age_s_max)
         return state
 
-    def topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
+    def create_topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
         """Creates a reader of `topic` that the caller updates and closes. For state that the process shares, use `view`."""
         return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
 
@@ -142,7 +142,7 @@ class _Views:
         key = (topic, state_type)
         if key not in self._views:
             state = state_type()
-            self._views[key] = (state, self._process.topic_view(topic, state.apply))
+            self._views[key] = (state, self._process.create_topic_view(topic, state.apply))
         return self._views[key]
 
     async def close(self) -> None:

@@ -58,7 +58,7 @@ class RecordEncoder:
         now_ms = clocks.now_ms(self._clock)
         headers = self._headers
         headers["ce_id"] = headers["ce_correlationid"] = b"%032x" % next(self._ids)
-        headers["ce_time"] = cloudevents.rfc3339(now_ms)
+        headers["ce_time"] = cloudevents.format_rfc3339(now_ms)
         return NewRecord(
             topic=self._topic,
             value=self._encode(event),
@@ -208,7 +208,7 @@ class Publisher:
         """Stores encoded records durably."""
         if self._tracing is None:
             return await self._bus.publish(records)
-        with self._tracing.send_span(records, tracing.messaging_system(self._bus.url)) as traced:
+        with self._tracing.send_span(records, tracing.get_messaging_system(self._bus.url)) as traced:
             return await self._bus.publish(traced)
 
 

@@ -49,9 +49,9 @@ def build_failure_reply(record: Record, function: str, error: BaseException, clo
     request = cloudevents.parse_attributes(record.headers)
     message = errors.get_message(error)[:2000].encode(errors="replace").decode()  # it may have lone surrogates
     event = RequestFailed(request=request.id, function=function, error_type=type(error).__name__, message=message)
-    cause = cloudevents.source_key(record.topic, record.partition, record.offset, request)
+    cause = cloudevents.build_source_key(record.topic, record.partition, record.offset, request)
     attributes = cloudevents.Attributes(
-        id=cloudevents.deterministic_id(function, cause, -2_000_000),
+        id=cloudevents.derive_event_id(function, cause, -2_000_000),
         type=event.__event__.type,
         source=f"/functions/{function}",
         time_ms=clocks.now_ms(clock),

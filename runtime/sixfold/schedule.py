@@ -43,7 +43,7 @@ class Cron:
                 f"{self.expression!r} is not a cron expression ({error}); expected for example '0 3 * * *'"
             ) from error
 
-    def next_ms(self, after_ms: int) -> int:
+    def compute_next_ms(self, after_ms: int) -> int:
         """The next due time after `after_ms`, both in Unix milliseconds.
 
         Raises ScheduleError if none follows within 50 years.
@@ -76,7 +76,7 @@ class Interval:
         if not 0.1 <= self.seconds <= 366 * 86400:
             raise ScheduleError(f"the interval is {self.seconds:g} s, expected 0.1 s to a year")
 
-    def next_ms(self, after_ms: int) -> int:
+    def compute_next_ms(self, after_ms: int) -> int:
         """The next due time after `after_ms`, both in Unix milliseconds."""
         step = round(self.seconds * 1000)
         return (after_ms // step + 1) * step

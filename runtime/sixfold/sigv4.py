@@ -112,7 +112,7 @@ def examine(signed: AuthorizationHeader, request: Request, now_s: float) -> Sign
     It checks the signing time, that all required headers are signed, and that the path is normalized. Raises
     SignatureError.
     """
-    values = _signed_values(signed, request)
+    values = _extract_signed_values(signed, request)
     stamp = values.get("x-amz-date", "")
     if abs(now_s - _parse_signing_time_s(stamp, signed)) > WINDOW_S:
         raise _invalid_error(f"signed at {stamp}, which is more than {WINDOW_S} s from now")
@@ -131,7 +131,7 @@ def examine_presigned(
         fields.get(f"X-Amz-{name}", "") for name in ("Algorithm", "Credential", "SignedHeaders", "Signature", "Date")
     )
     signed = parse(f"{algorithm} Credential={credential}, SignedHeaders={names}, Signature={signature}")
-    values = {**_signed_values(signed, request), "x-amz-content-sha256": _EMPTY_SHA256}
+    values = {**_extract_signed_values(signed, request), "x-amz-content-sha256": _EMPTY_SHA256}
     if "X-Amz-Security-Token" in fields:
         values["x-amz-security-token"] = fields["X-Amz-Security-Token"]
     if not -WINDOW_S <= now_s - _parse_signing_time_s(stamp, signed) <= PRESIGNED_S_MAX:
@@ -142,7 +142,7 @@ def examine_presigned(
     return signed, request._replace(query=query), SigningInput(stamp, values)
 
 
-def _signed_values(signed: AuthorizationHeader, request: Request) -> dict[str, str]:
+def _extract_signed_values(signed: AuthorizationHeader, request: Request) -> dict[str, str]:
     """Returns the values of the signed headers, by name.
 
     Raises SignatureError if a required header is not signed, a signed one is missing, or the path is not normalized.
@@ -234,7 +234,7 @@ def build_authorization(access_key: str, secret: str, request: Request, body: by
     )
 
 
-def signed_headers(
+def build_auth_headers(
     access_key: str, secret: str, request: Request, body: bytes, service: str, region: str, now_s: float
 ) -> dict[str, str]:
     """Signs a request whose only header is `host`. Returns the headers to add: X-Amz-Date and Authorization."""
@@ -246,7 +246,7 @@ def signed_headers(
 def _compute_signature(
     signed: AuthorizationHeader, request: Request, signing_input: SigningInput, body_sha256: str, secret: str
 ) -> str:
-    canonical = canonical_request(signed, request, signing_input.values, body_sha256)
+    canonical = build_canonical_request(signed, request, signing_input.values, body_sha256)
     return sign(canonical, secret, signing_input.stamp, signed.service, signed.region)
 
 
@@ -256,11 +256,11 @@ def sign(canonical: str, secret: str, stamp: str, service: str, region: str) -> 
     scope = f"{date}/{region}/{service}/aws4_request"
     digest = hashlib.sha256(canonical.encode()).hexdigest()
     text = f"{ALGORITHM}\n{stamp}\n{scope}\n{digest}"
-    key = signing_key(secret, date, region, service)
+    key = derive_signing_key(secret, date, region, service)
     return hmac.digest(key, text.encode(), "sha256").hex()
 
 
-def canonical_request(
+def build_canonical_request(
     signed: AuthorizationHeader, request: Request, values: Mapping[str, str], body_sha256: str
 ) -> str:
     """Returns the "canonical request" of Signature Version 4: the request as normalized text, whose hash is signed."""
@@ -279,7 +279,7 @@ def canonical_request(
 
 
 @functools.lru_cache(maxsize=CACHE_ENTRIES_MAX)
-def signing_key(secret: str, date: str, region: str, service: str) -> bytes:
+def derive_signing_key(secret: str, date: str, region: str, service: str) -> bytes:
     """Derives the Signature Version 4 signing key from `secret`, for one date, region and service."""
     key = f"AWS4{secret}".encode()
     for part in (date, region, service, "aws4_request"):

@@ -72,7 +72,7 @@ class TopicPlan(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(step for step in self.steps if step.action != "conflict")
 
 
-def required_topics(
+def collect_required_topics(
     functions: Iterable[AnyFunction],
     settings: Mapping[str, TopicSpec],
     existing: Mapping[str, TopicSpec],
@@ -84,7 +84,7 @@ def required_topics(
     the topics on the bus, or gets the defaults if it is new. Retry and dead-letter topics accept the largest record of
     their source topics.
     """
-    functions, settings = tuple(functions), declared_settings(settings, existing)
+    functions, settings = tuple(functions), resolve_declared_settings(settings, existing)
     specs = {spec.name: settings.get(spec.name, spec) for spec in (REPORTS, TICKS, REPLIES, SCHEMAS)}
     names = [cls.__event__.topic for cls in events]
     for function in functions:
@@ -94,18 +94,20 @@ def required_topics(
     # A new dead-letter topic gets its own settings also if a function reads it. If it is shared, the largest size wins.
     sources = {**specs, **topic_specs}
     dead_letter_specs = sorted(
-        (dead_letter_topic(function, sources) for function in functions), key=lambda spec: spec.record_bytes_max
+        (build_dead_letter_spec(function, sources) for function in functions), key=lambda spec: spec.record_bytes_max
     )
     specs |= {spec.name: spec for spec in dead_letter_specs if spec.name not in topic_specs}
     sources = {**specs, **topic_specs}
     for function in functions:
         derived = [retry_topic(function, sources)] if function.uses_retry_topic else []
-        for spec in (*derived, dead_letter_topic(function, sources)):
+        for spec in (*derived, build_dead_letter_spec(function, sources)):
             specs.setdefault(spec.name, settings.get(spec.name) or _merge_with_existing(spec, existing.get(spec.name)))
     return specs
 
 
-def declared_settings(settings: Mapping[str, TopicSpec], existing: Mapping[str, TopicSpec]) -> dict[str, TopicSpec]:
+def resolve_declared_settings(
+    settings: Mapping[str, TopicSpec], existing: Mapping[str, TopicSpec]
+) -> dict[str, TopicSpec]:
     """Returns the settings that each declared topic should have, by topic name.
 
     `settings` are the declarations, and `existing` are the topics on the bus. A declaration that has only default
@@ -132,15 +134,15 @@ def retry_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> 
     The topic's size limit fits every record of the function's input topics. It has as many partitions as the input
     topic with the most partitions.
     """
-    sources = _sources(function, topic_specs)
+    sources = _list_source_specs(function, topic_specs)
     return TopicSpec(
         name=function.retry_topic,
         partitions=max((spec.partitions for spec in sources), default=1),
-        record_bytes_max=_largest_record_bytes(sources) + FAILURE_BYTES,
+        record_bytes_max=_compute_record_bytes_max(sources) + FAILURE_BYTES,
     )
 
 
-def dead_letter_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
+def build_dead_letter_spec(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
     """Returns the settings of the function's dead-letter topic.
 
     The topic's size limit fits every record of the function's input topics. It keeps records until they are deleted
@@ -150,16 +152,16 @@ def dead_letter_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec
         name=function.dead_letter_topic,
         partitions=1,
         retention_ms=None,
-        record_bytes_max=_largest_record_bytes(_sources(function, topic_specs)) + FAILURE_BYTES,
+        record_bytes_max=_compute_record_bytes_max(_list_source_specs(function, topic_specs)) + FAILURE_BYTES,
     )
 
 
-def _sources(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> list[TopicSpec]:
-    names = function.sources_among(topic_specs)
+def _list_source_specs(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> list[TopicSpec]:
+    names = function.resolve_sources(topic_specs)
     return [topic_specs.get(name, TopicSpec(name=name)) for name in names if name != function.retry_topic]
 
 
-def _largest_record_bytes(sources: Iterable[TopicSpec]) -> int:
+def _compute_record_bytes_max(sources: Iterable[TopicSpec]) -> int:
     return max((spec.record_bytes_max for spec in sources), default=TopicSpec(name="").record_bytes_max)
 
 
@@ -180,7 +182,7 @@ def plan(
     steps_by_action: dict[str, list[TopicStep]] = {"create": [], "change": [], "grow": [], "conflict": []}
     unchanged = 0
     for name in sorted(specs):
-        readers = [function for function in keyed if name in function.sources_among(existing)]
+        readers = [function for function in keyed if name in function.resolve_sources(existing)]
         steps = _plan_topic(specs[name], existing.get(name), readers, allow_partitions=allow_partitions)
         unchanged += not steps
         for step in steps:

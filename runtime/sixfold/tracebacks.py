@@ -16,24 +16,24 @@ _SITE_PACKAGES = f"{sysconfig.get_path('purelib')}/"
 _STDLIB = f"{sysconfig.get_path('stdlib')}/"
 
 
-def user_code_location(error: BaseException) -> str:
+def locate_user_code(error: BaseException) -> str:
     """`FILE:LINE` of the innermost user code in the traceback of `error`.
 
     Prefers the user's own code to installed packages. Empty if there is neither.
     """
-    return _user_code(traceback.walk_tb(error.__traceback__))
+    return _find_user_code(traceback.walk_tb(error.__traceback__))
 
 
-def running_user_code(thread: int) -> str:
+def locate_running_user_code(thread: int) -> str:
     """Returns `FILE:LINE` of the innermost user code that the thread with the id `thread` is running.
 
     Prefers the user's own code to installed packages. Empty if there is neither.
     """
     frame = sys._current_frames().get(thread)
-    return _user_code(reversed(list(traceback.walk_stack(frame)))) if frame else ""
+    return _find_user_code(reversed(list(traceback.walk_stack(frame)))) if frame else ""
 
 
-def _user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
+def _find_user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     """`FILE:LINE` of the innermost user code in `stack`, whose newest frame comes last."""
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in stack]
     foreign_frames = [location for location in frames if not location.startswith(_FRAMEWORK_PATHS)]

@@ -60,6 +60,6 @@ class Wait:
         return f"{self.activity}: {reason}" if reason else self.activity
 
 
-def current() -> list[Wait]:
+def list_current() -> list[Wait]:
     """Returns the current waits, oldest first."""
     return list(_current)

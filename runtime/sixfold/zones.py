@@ -26,10 +26,10 @@ _ZONE = "SIXFOLD_ZONE"
 
 def is_multi_zone() -> bool:
     """Whether the system runs in several zones."""
-    return bool(os.environ.get(SECRET_FILE) or home_url())
+    return bool(os.environ.get(SECRET_FILE) or get_home_url())
 
 
-def home_url() -> str:
+def get_home_url() -> str:
     """Returns the gateway URL of the home zone, which is the zone that holds the data that is not replicated.
 
     The result is empty in the home zone itself, and in a system with only one zone.
@@ -37,7 +37,7 @@ def home_url() -> str:
     return os.environ.get(HOME_URL, "").rstrip("/")
 
 
-def name() -> str:
+def get_name() -> str:
     """Name of this zone; empty in a system of one zone."""
     return os.environ.get(_ZONE, "") if is_multi_zone() else ""
 
@@ -48,13 +48,13 @@ def check(bus_url: str) -> None:
         return
     if not bus_url.startswith("kafka:"):
         raise errors.UsageError(f"several zones need Kafka, found the bus {bus_url}; add --bus kafka://HOST:PORT")
-    if not NAME.fullmatch(name()):
+    if not NAME.fullmatch(get_name()):
         raise errors.UsageError(
-            f"{_ZONE}={name()[:80]}: expected the name of this zone, such as b; set it in each zone"
+            f"{_ZONE}={get_name()[:80]}: expected the name of this zone, such as b; set it in each zone"
         )
     if not os.environ.get(SECRET_FILE):
         raise errors.UsageError(f"{HOME_URL} is set, but {SECRET_FILE} is not; name a copy of the home zone's file")
-    if home_url() and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", home_url()):
+    if get_home_url() and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?", get_home_url()):
         raise errors.UsageError(f"{HOME_URL}: expected http://HOST:PORT or https://HOST:PORT, with nothing after it")
 
 
@@ -63,17 +63,17 @@ def prepare() -> None:
 
     Does nothing in other zones, or if there is only one. Raises UsageError if the file cannot be used.
     """
-    if not is_multi_zone() or home_url():
+    if not is_multi_zone() or get_home_url():
         return
     path = Path(os.environ[SECRET_FILE])
     if not path.exists():
         if not path.parent.exists():
             private_files.make_directory(path.parent)
         private_files.write_new(path, f"{secrets.token_urlsafe(32)}\n".encode())
-    secret()
+    read_secret()
 
 
-def secret() -> bytes:
+def read_secret() -> bytes:
     """Reads the secret that all zones share from the file in SIXFOLD_ZONE_SECRET_FILE. Raises UsageError.
 
     The file may be readable by its Unix group, because Kubernetes mounts secrets that way.

@@ -21,7 +21,7 @@ from tests.functions.kms import boto_client
 from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
 
-from sixfold_functions.iam.client import role_arn
+from sixfold_functions.iam.client import format_role_arn
 
 T = TypeVar("T")
 REGION = "eu-north-1"
@@ -49,7 +49,7 @@ class Cloud:
         return {
             **inherited,
             **aws_cli.environment(self.system.url, REGION),
-            "AWS_ROLE_ARN": role_arn(ROLE),
+            "AWS_ROLE_ARN": format_role_arn(ROLE),
             "AWS_ROLE_SESSION_NAME": "tests",
             "AWS_WEB_IDENTITY_TOKEN_FILE": str(self.token_file),
         }

@@ -22,7 +22,7 @@ from tests.functions.iam import principals
 from tests.support import brokers, waiting
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.iam.client import role_arn
+from sixfold_functions.iam.client import format_role_arn
 from sixfold_functions.iam.sts import oidc
 
 WEB_IDENTITY = ("AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE")
@@ -177,7 +177,7 @@ def test_terraform_finds_all_as_it_left_it(
     def tofu(*args: str, **variables: str) -> str:
         environment = {
             "TF_CLI_CONFIG_FILE": str(settings),
-            "AWS_ROLE_ARN": role_arn(ROLE),
+            "AWS_ROLE_ARN": format_role_arn(ROLE),
             "AWS_ENDPOINT_URL_STS": cloud.system.url,
             **variables,
         }

@@ -19,7 +19,7 @@ from tests.clients.conftest import PROGRAMS, run_pytest
 from tests.support.checkout import ROOT
 
 from sixfold import capability, credentials
-from sixfold_functions.policy.wildcards import like
+from sixfold_functions.policy.wildcards import matches
 
 ACCOUNT = "123456789012"
 """The account that moto's tests expect."""
@@ -176,7 +176,7 @@ def test_motos_own_tests_pass_where_they_expect_what_aws_does(
     assert len(all_outcomes) == TESTS
     outcomes = {name.split(".", 2)[2]: outcome for name, outcome in all_outcomes.items()}
     tests_by_pattern = {
-        pattern: {name for name in outcomes if like(name, pattern) or like(name, f"{pattern}[*")}
+        pattern: {name for name in outcomes if matches(name, pattern) or matches(name, f"{pattern}[*")}
         for pattern in PATTERNS
     }
     assert [pattern for pattern, names in tests_by_pattern.items() if not names] == [], "there are no such tests"

@@ -96,7 +96,7 @@ async def pull_request(system: System, name: str) -> tuple[str, str]:
 
 async def test_only_a_current_session_of_a_person_opens_a_page(system: System) -> None:
     path = credentials.create(system.data_dir, kind="agent", name="i-9")
-    agent_key, agent_secret = credentials.signing_key(path, kind="agent", name="i-9")
+    agent_key, agent_secret = credentials.read_signing_key(path, kind="agent", name="i-9")
     rejected = {
         "no token": "none",
         "the secret itself": read_secret(system),

@@ -168,7 +168,7 @@ def test_a_level_selects_versions_and_direction(
 def test_equal_schemas_have_one_canonical_text(spelled: str) -> None:
     expected = '{"type":"record","name":"R","namespace":"n","fields":[{"name":"a","type":"string"}]}'
     assert canonical.to_text(canonical.parse(spelled)) == expected
-    assert canonical.full_name(canonical.parse(spelled)) == "n.R"
+    assert canonical.get_full_name(canonical.parse(spelled)) == "n.R"
 
 
 def test_a_nested_type_has_a_namespace_only_if_it_differs() -> None:

@@ -93,7 +93,7 @@ def test_each_kind_of_field_is_read_as_it_was_written_or_as_its_default(hint: An
     registry = TypeRegistry([cls])
     assert registry.decode_as(cls, avro.codec(cls).encode(cls())) == cls()
     registry.add_schema(7, {**json.loads(json.dumps(avro.codec(cls).schema)), "fields": []})
-    assert registry.decode_as(cls, avro.prefix_for_id(7).prefix) == cls()
+    assert registry.decode_as(cls, avro.build_id_prefix(7).prefix) == cls()
 
 
 def test_a_decimal_inside_a_default_is_written_with_its_scale() -> None:
@@ -252,28 +252,31 @@ def test_an_emitted_event_has_the_same_id_at_each_delivery() -> None:
     events = [cloudevents.Attributes(id=event_id, type="t", source=source) for event_id in "01" for source in "01"]
     positions = [(topic, partition, offset) for topic in ("t", "u") for partition in range(2) for offset in range(3)]
     causes = {
-        *(cloudevents.source_key(*position) for position in positions),
-        *(cloudevents.source_key(topic, 0, 1, attributes) for topic in ("t", "u") for attributes in events),
+        *(cloudevents.build_source_key(*position) for position in positions),
+        *(cloudevents.build_source_key(topic, 0, 1, attributes) for topic in ("t", "u") for attributes in events),
     }
     assert len(causes) == 20
-    ids = {cloudevents.deterministic_id(*arguments) for arguments in itertools.product("fg", causes, (0, 1))}
+    ids = {cloudevents.derive_event_id(*arguments) for arguments in itertools.product("fg", causes, (0, 1))}
     assert len(ids) == 80
-    assert cloudevents.source_key("t", 0, 1, events[0]) == cloudevents.source_key("t", 1, 7, events[0])
+    assert cloudevents.build_source_key("t", 0, 1, events[0]) == cloudevents.build_source_key("t", 1, 7, events[0])
     nameless = msgspec.structs.replace(events[0], id="")
-    assert cloudevents.source_key("t", 0, 1, nameless) == cloudevents.source_key("t", 0, 1)
+    assert cloudevents.build_source_key("t", 0, 1, nameless) == cloudevents.build_source_key("t", 0, 1)
     assert cloudevents.get_identity([("ce_id", b"1"), ("ce_source", b"/a")]) == b"/a\x001"
     assert cloudevents.get_identity([("ce_source", b"/a")]) is None
 
 
 ORDER = Order(order_id="o-1", total_cents=1999)
 BODY = avro.codec(Order).encode(ORDER, b"")
-GUID = canonical.guid(canonical.to_text(avro.build_schema(Order)))
+GUID = canonical.compute_guid(canonical.to_text(avro.build_schema(Order)))
 ATTRIBUTES = cloudevents.Attributes(id="1", type="wire.order", source="/test")
 
 
 @pytest.mark.parametrize(
     ("frame", "prefix", "header"),
-    [(avro.prefix_for_id(7), b"\x00\x00\x00\x00\x07", None), (avro.prefix_for_guid(GUID), b"", b"\x01" + GUID.bytes)],
+    [
+        (avro.build_id_prefix(7), b"\x00\x00\x00\x00\x07", None),
+        (avro.build_guid_prefix(GUID), b"", b"\x01" + GUID.bytes),
+    ],
 )
 def test_a_schema_is_named_as_confluent_does(frame: Any, prefix: bytes, header: bytes | None) -> None:
     message = cloudevents.encode(ORDER, ATTRIBUTES, frame)
@@ -304,9 +307,9 @@ def test_a_current_or_frozen_schema_is_found_by_its_guid(tmp_path: Path, monkeyp
     path.write_text(json.dumps(frozen))
     for guid, body, expected in (
         (GUID, BODY, ORDER),
-        (canonical.guid(canonical.to_text(frozen)), b"\x04ab", Order(order_id="ab")),
+        (canonical.compute_guid(canonical.to_text(frozen)), b"\x04ab", Order(order_id="ab")),
     ):
-        headers = [("ce_type", b"wire.order"), *avro.prefix_for_guid(guid).headers]
+        headers = [("ce_type", b"wire.order"), *avro.build_guid_prefix(guid).headers]
         assert TypeRegistry([Order]).decode(body, headers) == expected
 
 

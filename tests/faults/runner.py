@@ -46,7 +46,7 @@ async def read_all(data_dir: Path, bus_url: str) -> dict[str, list[bytes]]:
         await eventually(is_synced, f"all six copies have everything up to LSN {last_lsn}", LEVEL_S)
 
         async def is_tracked() -> bool:
-            newest = await topics.last_records(bus, placement.topics(placement.DEFAULT_VOLUME).status, 1)
+            newest = await topics.read_last_records(bus, placement.topics(placement.DEFAULT_VOLUME).status, 1)
             events = [registry.decode(record.value, record.headers) for record in newest]
             return any(isinstance(event, status.Tracked) and event.durable_lsn >= last_lsn for event in events)
 

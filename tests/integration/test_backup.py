@@ -26,7 +26,7 @@ from sixfold.files import content_store, system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold_functions.backup import settings
 from sixfold_functions.git.client import GitRepositories
-from sixfold_functions.iam.client import operator_credentials
+from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms.client import KmsClient
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.volume.client import VolumeClient
@@ -40,13 +40,13 @@ Acknowledged = dict[str, list[tuple[int, Any]]]
 
 
 def gateway(data_dir: Path) -> httpx.AsyncClient:
-    url = system_file.gateway_url(data_dir) or ""
+    url = system_file.read_gateway_url(data_dir) or ""
     return httpx.AsyncClient(base_url=url, auth=OperatorSignature(data_dir), timeout=120, trust_env=False)
 
 
 async def kms_client(data_dir: Path, bus: Bus) -> KmsClient:
     async with gateway(data_dir) as http:
-        return KmsClient(bus, await operator_credentials(http))
+        return KmsClient(bus, await fetch_operator_credentials(http))
 
 
 async def load(shell: system.Shell, acknowledged: Acknowledged) -> None:

@@ -125,9 +125,9 @@ async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.BusLoca
         await eventually(lambda: has_no_lag(kafka, post), "nothing is left behind an aborted transaction", SOON_S)
         worker = posting.worker
         assert worker is not None
-        before = worker.snapshot()
-        await eventually(lambda: worker.snapshot().fetches >= before.fetches + 5, "it looked for more")
-        assert worker.snapshot().progress_counters == before.progress_counters, "an idle function commits"
+        before = worker.take_snapshot()
+        await eventually(lambda: worker.take_snapshot().fetches >= before.fetches + 5, "it looked for more")
+        assert worker.take_snapshot().progress_counters == before.progress_counters, "an idle function commits"
     assert sorted(handled) == list(range(8))
 
 
@@ -168,7 +168,7 @@ async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus,
     handled: list[int] = []
     take = recording_function("grow", handled, start=LATEST)
     async with running(kafka, tmp_path, take) as (run,):
-        await eventually(lambda: run.worker is not None and len(run.worker.backlog()) == 2, "it reads both", 60)
+        await eventually(lambda: run.worker is not None and len(run.worker.count_backlog()) == 2, "it reads both", 60)
         await kafka.alter_topic(TopicSpec(name=ORDERS, partitions=5))
         await _publish(kafka, range(5), partitions=5)
         await eventually(lambda: sorted(handled) == list(range(5)), "all partitions are read", SOON_S)
@@ -220,7 +220,9 @@ async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Pat
         await eventually(lambda: handled, "it is at work", 60)
         await kafka.delete_topic(ORDERS)
         deleted.set()
-        await eventually(lambda: run.worker is None or not run.worker.backlog(), "its partitions are gone", SOON_S)
+        await eventually(
+            lambda: run.worker is None or not run.worker.count_backlog(), "its partitions are gone", SOON_S
+        )
         await kafka.create_topics([TopicSpec(name=ORDERS, partitions=2)])
         await _publish(kafka, range(100, 120), partitions=2)
         await eventually(lambda: set(handled) >= set(range(100, 120)), "the new ones are handled", SOON_S)

@@ -30,7 +30,7 @@ from tests.support.tree import ProcessTree
 from sixfold import Context, Event, function, topics
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, NewRecord, TopicPartition
-from sixfold.bus.partitioner import partition_for
+from sixfold.bus.partitioner import select_partition
 from sixfold.devtools import kafka_acls
 from sixfold.files import system_file
 from sixfold.functions import AnyFunction
@@ -307,7 +307,7 @@ async def test_a_function_works_under_its_acls_and_can_do_nothing_else(
     url = f"kafka://{guarded.get_bootstrap('TLS')}"
     async with open_bus(url, data_dir=tmp_path) as bus:
         assert await bus.topics() == {}, "without ACLs nothing is to be seen"
-    grants = kafka_acls.required_grants(reply, [])
+    grants = kafka_acls.list_required_grants(reply, [])
     for command in kafka_acls.to_commands(grants, bootstrap=guarded.get_bootstrap("SASL"), config=str(guarded.config)):
         await asyncio.to_thread(guarded.run, command)
     async with open_bus(url, data_dir=tmp_path) as bus:
@@ -347,8 +347,8 @@ async def test_a_dead_letter_topic_that_may_not_be_written_to_holds_up_one_parti
     guarded: secured.SecuredBroker, tmp_path: Path, function_: AnyFunction
 ) -> None:
     await make_topics(guarded, partitions=2)
-    bad, good = ([name for name in "abcdefgh" if partition_for(name.encode(), 2) == number] for number in range(2))
-    others = [grant.name for grant in kafka_acls.required_grants(function_, []) if grant.resource == "topic"]
+    bad, good = ([name for name in "abcdefgh" if select_partition(name.encode(), 2) == number] for number in range(2))
+    others = [grant.name for grant in kafka_acls.list_required_grants(function_, []) if grant.resource == "topic"]
     others.remove(function_.dead_letter_topic)
 
     async def allow(operation: str, *resources: str) -> None:

@@ -182,7 +182,7 @@ async def test_a_takeover_finishes_a_standby_copy(
 
 async def test_a_standby_follows_a_changelog_that_is_made_again(two: TwoMembers, kafka: Bus) -> None:
     spec = TopicSpec(
-        name=changelog.topic_name(two.group, "table"), partitions=2, cleanup=Cleanup.COMPACT, retention_ms=None
+        name=changelog.format_topic_name(two.group, "table"), partitions=2, cleanup=Cleanup.COMPACT, retention_ms=None
     )
 
     async def fill(number: int, prefix: str, count: int) -> None:

@@ -114,7 +114,7 @@ class Counting:
         self._cluster = cluster
         self.group = group
         self._topic = topic
-        self.changelog = TopicPartition(changelog.topic_name(group, "table"), 0)
+        self.changelog = TopicPartition(changelog.format_topic_name(group, "table"), 0)
 
     def directory(self, machine: str) -> Path:
         return self._cluster.data_dir / machine

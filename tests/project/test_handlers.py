@@ -30,9 +30,9 @@ def test_functions_and_services_are_declared_only_in_the_handlers_of_a_capabilit
 def test_the_topics_that_services_declare_exist() -> None:
     catalog = load_catalog()
     database_specs = (
-        *volume_topics.specs("mysql-shop"),
-        mysql_topics.servers_topic("shop"),
-        progress.checkpoint_topic("shop"),
+        *volume_topics.build_specs("mysql-shop"),
+        mysql_topics.build_servers_topic("shop"),
+        progress.build_checkpoint_topic("shop"),
     )
     topics = [spec.name for spec in (*catalog.topics, *database_specs)]
     patterns = {pattern for service in catalog.services.values() for pattern in (*service.reads, *service.writes)}

@@ -43,7 +43,7 @@ def test_delays_double_up_to_the_maximum_and_start_again_after_a_reset() -> None
 
 
 def test_any_number_of_failures_has_a_delay() -> None:
-    assert Backoff(0.1, 30.0).delay_s(1_000_000) == 30.0
+    assert Backoff(0.1, 30.0).compute_delay_s(1_000_000) == 30.0
 
 
 @pytest.mark.parametrize("jitter", [FULL_JITTER, EQUAL_JITTER, (1.0, 2.0)])

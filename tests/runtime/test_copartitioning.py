@@ -18,7 +18,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, Event, Retry, function, topics
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
-from sixfold.bus.partitioner import partition_for
+from sixfold.bus.partitioner import select_partition
 from sixfold.catalog import Catalog
 from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
@@ -72,7 +72,7 @@ async def test_keyed_state_needs_topics_of_equal_size(make: Callable[..., AnyFun
 
 @keyed
 async def test_added_partitions_stop_a_running_function_with_keyed_state(make: Callable[..., AnyFunction]) -> None:
-    moved = Order(number=next(number for number in range(99) if partition_for(b"%d" % number, 4) == 3))
+    moved = Order(number=next(number for number in range(99) if select_partition(b"%d" % number, 4) == 3))
     other = function(on=Order)(note)
     async with Harness(make(name="grown", on=Order), other, topics=topic_pair(3, 3)) as harness:
         await deliver(harness, moved)
@@ -113,7 +113,7 @@ async def test_without_keyed_state_topics_may_differ_in_size_and_grow() -> None:
     ("partitioner", "advice"),
     [
         (lambda key: zlib.crc32(key) % 7, "set partitioner=murmur2_random"),
-        (lambda key: (partition_for(key, 7) + 1) % 7, "set it to murmur2"),
+        (lambda key: (select_partition(key, 7) + 1) % 7, "set it to murmur2"),
     ],
 )
 @keyed
@@ -193,7 +193,7 @@ def test_the_plan_contains_the_necessary_steps(
 def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     declared = function(name="f", on=Order, emits=Bill, retry=Retry(mode="topic"))(note)
     source = spec("shop.orders", partitions=12, record_bytes_max=5_000_000)
-    required = topics.required_topics([declared], {"shop.orders": source, "of.others": spec("of.others")}, {})
+    required = topics.collect_required_topics([declared], {"shop.orders": source, "of.others": spec("of.others")}, {})
     assert required["shop.orders"] == source
     assert required["shop.bills"] == spec("shop.bills")
     assert required["f.retry"].partitions == 12
@@ -202,11 +202,11 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert required["f.dlq"].record_bytes_max > 5_000_000
     assert "of.others" not in required
     catalog, existing = Catalog((), [declared]), {"shop.orders": source}
-    assert {topic_spec.name: topic_spec for topic_spec in catalog.topics_on(existing)} == topics.required_topics(
-        [declared], {}, existing
-    )
-    assert required["f.retry"] in catalog.topics_to_create(existing)
-    assert required["f.retry"] not in catalog.topics_to_create({**existing, "f.retry": spec("f.retry")})
+    assert {
+        topic_spec.name: topic_spec for topic_spec in catalog.resolve_topics(existing)
+    } == topics.collect_required_topics([declared], {}, existing)
+    assert required["f.retry"] in catalog.list_topics_to_create(existing)
+    assert required["f.retry"] not in catalog.list_topics_to_create({**existing, "f.retry": spec("f.retry")})
 
 
 def test_a_dead_letter_topic_keeps_its_settings_if_functions_share_and_read_it() -> None:
@@ -214,5 +214,5 @@ def test_a_dead_letter_topic_keeps_its_settings_if_functions_share_and_read_it()
         function(name=cls.__name__.lower(), on=cls, on_failure="shop.bills")(note) for cls in (Payment, Order)
     )
     source = {"shop.orders": spec("shop.orders", record_bytes_max=5_000_000)}
-    required = topics.required_topics([function(name="alert", on=Bill)(note), small, large], source, {})
-    assert required["shop.bills"] == topics.dead_letter_topic(large, source)
+    required = topics.collect_required_topics([function(name="alert", on=Bill)(note), small, large], source, {})
+    assert required["shop.bills"] == topics.build_dead_letter_spec(large, source)

@@ -64,7 +64,7 @@ def test_linux_features_work_on_a_python_that_was_built_without_them(monkeypatch
     assert spawn.supports_fork_server()
     with open(platform.create_memory_file("test"), "wb", buffering=0) as file:
         file.write(b"secret")
-        assert platform.descriptor_path(file.fileno()).read_bytes() == b"secret"
+        assert platform.get_descriptor_path(file.fileno()).read_bytes() == b"secret"
         assert not os.get_inheritable(file.fileno())
     with (
         subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
@@ -107,7 +107,7 @@ async def test_the_log_serves_no_peer_that_it_cannot_identify(tmp_path: Path, mo
                 pass
         with socket.socket(socket.AF_UNIX) as client:
             client.settimeout(30)
-            client.connect(str(embedded.socket_path(tmp_path / "bus")))
+            client.connect(str(embedded.get_socket_path(tmp_path / "bus")))
             assert client.recv(1) == b""
 
 

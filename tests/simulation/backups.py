@@ -107,7 +107,7 @@ class Backups:
         world = self._world
         reachable = world.rng.sample(sorted(world.nodes), min(len(world.nodes), world.rng.choice([4, 5, 6])))
         acks = sorted(
-            (world.nodes[name].acceptor.acknowledgement() for name in reachable), key=lambda ack: -self.up_to(ack)
+            (world.nodes[name].acceptor.build_acknowledgement() for name in reachable), key=lambda ack: -self.up_to(ack)
         )
         tail = backup.read_tail()
         for newest in acks[:1]:
@@ -120,12 +120,12 @@ class Backups:
                 backup.add(batches)
                 tail = chain.Tail(batches[-1].last_lsn, batches[-1].origin_epoch, batches[-1].committed_at_ms)
         membership = max(world.announced, key=lambda candidate: candidate.key)
-        if (quiet := chain.latest_idle_marker(acks, world.quorum, membership=membership)) is not None:
+        if (quiet := chain.find_latest_idle_marker(acks, world.quorum, membership=membership)) is not None:
             backup.store_idle_marker(quiet)
 
     def _next_batches(self, tail: chain.Tail, stored: list[VolumeRedoBatch], last_lsn: int) -> list[chain.BackupBatch]:
         try:
-            return list(tail.next_batches(stored, last_lsn))
+            return list(tail.select_next_batches(stored, last_lsn))
         except chain.HistoryError as error:
             raise ViolationError("I5", f"the backup does not go on: {error}") from error
 

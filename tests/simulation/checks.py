@@ -118,6 +118,6 @@ class Checker:
         """Read where the node keeps them, without a request and its replies."""
         storage_node = self._world.nodes[node]
         try:
-            yield from map(storage_node.read_batch, storage_node.locations(first_lsn, last_lsn))
+            yield from map(storage_node.read_batch, storage_node.iter_locations(first_lsn, last_lsn))
         except disk.LogDamagedError as damage:
             self._world.broken(node, damage)

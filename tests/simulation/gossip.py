@@ -45,7 +45,7 @@ class Gossips:
         self._world = world
         self._on_plan = on_plan
         self.to_events: Callable[[VolumeReadReplied, Iterable[VolumeRedoBatch], LogSummary], list[Redo]] = (
-            gossip.events_from_reply
+            gossip.convert_reply_to_events
         )
         self._sessions: dict[str, _GossipSession] = {}
 
@@ -70,7 +70,7 @@ class Gossips:
                 self._on_reply(session, request, reply)
         request_count = 0
         while request_count < REQUESTS_MAX and name in self._world.nodes and self._world.nodes[name] is session.node:
-            due_request = session.plan.due(self._summarize(session.node), self._world.clock.seconds)
+            due_request = session.plan.poll_request(self._summarize(session.node), self._world.clock.seconds)
             if due_request is None:
                 break
             request_count += 1

@@ -196,7 +196,7 @@ class Simulation:
 
     def append(self) -> None:
         writer = self._writer
-        if not writer.superseded and writer.sequencer.waiting()[0] < WAITING_MAX:
+        if not writer.superseded and writer.sequencer.count_waiting()[0] < WAITING_MAX:
             for _ in range(self._rng.choice([5, 10, 25, 25])):
                 writer.append(self._rng.choice([1, 1, 1, 3]))
                 self.appends += 1

@@ -37,10 +37,10 @@ def scrub(world: World, name: str, reachable: Collection[str]) -> None:
 
 def _scrub(world: World, name: str, reachable: Collection[str]) -> bool:
     """True if damage was found and all of it is repaired."""
-    repair = world.nodes[name].segment_repair()
+    repair = world.nodes[name].create_segment_repair()
     repair.remove_temporary_files()
     scan = Scrub(repair, ScrubPosition())
-    for _ in scan.steps():
+    for _ in scan.iter_steps():
         pass
     if any(damage.segment == repair.log.newest for damage in scan.damages):
         full = repair.log.newest
@@ -72,7 +72,7 @@ def repair_steps(
     reachable: Collection[str],
 ) -> Iterator[int]:
     """The steps of rewriting a segment, with what other nodes have."""
-    missing = [missing_batch for step in repair.missing_batches(damage) for missing_batch in step]
+    missing = [missing_batch for step in repair.iter_missing_batches(damage) for missing_batch in step]
     batches = {
         missing_batch.location: _fetch_batch(world, repair, missing_batch, name, reachable) for missing_batch in missing
     }
@@ -135,13 +135,13 @@ class Rotation:
         storage_node, (process, work) = self._world.nodes[node], self._running.get(node, (None, None))
         try:
             if process is not storage_node:
-                storage_node.rewriter().remove_temporary_files()
+                storage_node.create_rewriter().remove_temporary_files()
                 work = None
             if work is None:
-                stale = storage_node.rewriter().stale()
+                stale = storage_node.create_rewriter().list_stale_segments()
                 if not stale:
                     return
-                work = storage_node.rewriter().rewrite(self._world.rng.choice(stale).segment)
+                work = storage_node.create_rewriter().rewrite(self._world.rng.choice(stale).segment)
             self._running[node] = storage_node, work
             for _ in range(steps):
                 next(work)

@@ -58,7 +58,7 @@ def _believes_anyone(writer: Writer) -> None:
 
 
 def _fills_nothing(writer: Writer) -> None:
-    writer.plan.due = lambda acks, now, busy=(): []  # type: ignore[method-assign]
+    writer.plan.poll_actions = lambda acks, now, busy=(): []  # type: ignore[method-assign]
 
 
 def _takes_of_any_epoch(gossips: Gossips) -> None:

@@ -75,7 +75,7 @@ class Follower:
 
     def read(self, node: str) -> None:
         """Ask a node for what is missing."""
-        first_lsn, last_lsn = self.core.first_gap()
+        first_lsn, last_lsn = self.core.find_first_gap()
         if not last_lsn or node not in self._world.nodes:
             return
         reply = self._world.request(node, first_lsn, min(last_lsn - first_lsn + 1, READ_MAX))

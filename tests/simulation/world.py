@@ -148,7 +148,7 @@ class World:
         self.on_node_started(storage_node)
         self.nodes[node] = storage_node
         if not self._ends(node):
-            self.acks.append(storage_node.acceptor.acknowledgement())
+            self.acks.append(storage_node.acceptor.build_acknowledgement())
 
     def _keyring(self, node: str) -> Keyring | None:
         """As a start gets it from the key service: what its directory needs, and what new segments are to have."""
@@ -157,7 +157,7 @@ class World:
         disk = self.disks[node]
         read_bytes = disk.read_bytes
         heads = (
-            segment_cipher.decode_header(segment_cipher.first_frame(disk.open(path)))
+            segment_cipher.decode_header(segment_cipher.read_first_frame(disk.open(path)))
             for path in reversed(disk.segments())
         )
         newest = next((header for header in heads if header is not None), None)

@@ -115,7 +115,7 @@ class Writer:
             self.redo.send(to_event(self.membership, "default"), *names)
 
     def _fetch_newer_membership(self) -> None:
-        for node in self.recovery.nodes_with_newer_membership():
+        for node in self.recovery.list_nodes_with_newer_membership():
             storage_node = self.world.nodes.get(node)
             event = storage_node.acceptor.membership_event if storage_node is not None else None
             if event is None:
@@ -127,7 +127,7 @@ class Writer:
                 return
 
     def _activate(self, membership: Membership) -> None:
-        recipients = dict.fromkeys((*self.membership.members, *reconfiguration.nodes_to_notify(membership)))
+        recipients = dict.fromkeys((*self.membership.members, *reconfiguration.list_nodes_to_notify(membership)))
         for node, ack in self.tracker.acks.items():
             if node not in membership.members:
                 self.notifier.on_non_member_ack(ack)
@@ -156,7 +156,7 @@ class Writer:
         return True
 
     def _advance_change(self) -> None:
-        while (following := reconfiguration.next_membership(self.tracker)) is not None:
+        while (following := reconfiguration.plan_next_membership(self.tracker)) is not None:
             self.world.hits["node replaced"] += (
                 following.is_committed and following.version > 0 and not following.change
             )
@@ -185,7 +185,7 @@ class Writer:
             self.establish()
         if self.recovery.state in (recovery.RecoveryState.CATCHING_UP, recovery.RecoveryState.ESTABLISHED):
             self.fill()
-            self._notify(self.notifier.due(self.tracker, self.now))
+            self._notify(self.notifier.poll_due_nodes(self.tracker, self.now))
         if self.established:
             self._advance_change()
             self.advance()
@@ -196,14 +196,14 @@ class Writer:
         self.recovery.on_truncation_sent()
         self._use(self.membership.with_epoch(self.recovery.epoch))
         if self.membership.version:
-            self._notify(reconfiguration.nodes_to_notify(self.membership))
+            self._notify(reconfiguration.list_nodes_to_notify(self.membership))
 
     def establish(self) -> None:
         """A write quorum has what the epoch starts with."""
         epoch_start = self.recovery.epoch_start
         assert epoch_start is not None
         self.sequencer.start(
-            self.recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, self.recovery.clock_ms()
+            self.recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, self.recovery.get_clock_ms()
         )
         self.recovery.on_write_quorum()
 
@@ -217,7 +217,7 @@ class Writer:
 
     def fill(self) -> None:
         world = self.world
-        for fill in self.plan.due(self.tracker.acks, self.now):
+        for fill in self.plan.poll_actions(self.tracker.acks, self.now):
             if fill.truncation:
                 self.redo.send(self.redo.build_truncation(40), fill.node)
             if fill.admission and not reconfiguration.needs_membership(self.tracker.acks[fill.node], self.membership):
@@ -263,7 +263,7 @@ class Writer:
         """The volume as this writer would read it: durable records, from a copy of its epoch."""
         records: dict[int, bytes] = {}
         last_lsn = self.tracker.durable_lsn
-        for node in self.tracker.current_nodes():
+        for node in self.tracker.list_current_nodes():
             if node in self.world.nodes and self.tracker.acks[node].complete_lsn >= last_lsn:
                 lsn = self.world.nodes[node].compacted_lsn + 1
                 while lsn <= last_lsn and (batches := self.world.batches(node, lsn, last_lsn)):
@@ -279,14 +279,14 @@ class Writer:
 def is_at_rest(world: World, writer: Writer) -> bool:
     """Whether all that runs is level, and knows it: nothing more would come of waiting."""
     members, lsn = writer.membership.members, writer.tracker.durable_lsn
-    idle = writer.read == len(world.acks) and not writer.plan.nodes() and not writer.sequencer.unfinished()
+    idle = writer.read == len(world.acks) and not writer.plan.list_nodes() and not writer.sequencer.list_unfinished()
     return (
         writer.established
         and idle
         and writer.membership.is_committed
         and writer.membership.change is None
         and lsn == writer.sequencer.last_lsn
-        and set(world.nodes) == set(members) == set(writer.tracker.voting_acks())
+        and set(world.nodes) == set(members) == set(writer.tracker.get_voting_acks())
         and all(
             (ack.complete_lsn, ack.commit_lsn) == (lsn, lsn)
             and not reconfiguration.needs_membership(ack, writer.membership)

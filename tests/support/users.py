@@ -60,7 +60,7 @@ def _run(user: str, work: Callable[[], str], sender: Connection) -> None:
 def _hidden_paths() -> dict[Path, list[Path]]:
     """Maps each directory that other users cannot enter to the paths below it that the tests need."""
     hidden: dict[Path, list[Path]] = {}
-    for name in (sys.base_prefix, sys.prefix, ROOT, debian.cache_directory()):
+    for name in (sys.base_prefix, sys.prefix, ROOT, debian.get_cache_directory()):
         path = Path(name).resolve()
         if path.exists():
             closed = [parent for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH]

@@ -104,7 +104,7 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         """The gateway's address, for URLs in a response. Empty if no gateway has ever been started."""
         if self.gateway is not None:
             return self.gateway.url
-        return system_file.gateway_url(self.process.data_dir) or ""
+        return system_file.read_gateway_url(self.process.data_dir) or ""
 
     async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
         """Writes this call to the audit trail with `audit_details` and `details`. See `ApiCall.record`."""
@@ -118,7 +118,7 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         await self.record(details=details)
         await self._store.write(self.process, *changes)
 
-    def page(
+    def build_page(
         self,
         member: str,
         items: Iterable[tuple[str, T]],

@@ -122,22 +122,22 @@ def open_system_store(url: str) -> Store:
     return PrefixedStore(object_store.open_store(url), "system")
 
 
-def newest_sequence(store: Store) -> int:
+def find_newest_sequence(store: Store) -> int:
     """Returns the sequence number of the newest restore point; 0 if there is none. Raises StoreError."""
     return max((int(match[1]) for item in store.names("points") if (match := _POINT.fullmatch(item.name))), default=0)
 
 
-def root_name(content: bytes) -> str:
+def compute_root_name(content: bytes) -> str:
     """Returns the name under which the backup stores a root key file: the SHA-256 of its `content`."""
     return hashlib.sha256(content).hexdigest()
 
 
-def domain_keys(root: KeySet) -> list[bytes]:
+def fingerprint_domain_keys(root: KeySet) -> list[bytes]:
     """Returns a fingerprint of each domain key in `root`. Domain keys encrypt the key material of KMS."""
     return [hmac.digest(key, b"sixfold backup fingerprint", "sha256")[:16] for key in root.epochs.values()]
 
 
-def _point_name(sequence: int) -> str:
+def _format_point_name(sequence: int) -> str:
     return f"points/{sequence:012d}"
 
 
@@ -149,13 +149,13 @@ class Archive:
         self.entropy = entropy
         self._key = root.derive("backup")
 
-    def _cipher(self, salt: bytes) -> AESGCM:
+    def _derive_cipher(self, salt: bytes) -> AESGCM:
         return AESGCM(hmac.digest(self._key, salt, "sha256"))
 
     def _encrypt(self, name: str, content: object) -> bytes:
         salt = self.entropy(_SALT_BYTES)
         packed = bytes(cramjam.zstd.compress(msgspec.msgpack.encode(content), level=1))
-        return _FORMAT + salt + self._cipher(salt).encrypt(_NONCE, packed, _FORMAT + name.encode())
+        return _FORMAT + salt + self._derive_cipher(salt).encrypt(_NONCE, packed, _FORMAT + name.encode())
 
     def _read(self, name: str, kind: type[T]) -> tuple[T, bytes]:
         try:
@@ -165,7 +165,7 @@ class Archive:
         start = len(_FORMAT) + _SALT_BYTES
         try:
             salt, header = data[len(_FORMAT) : start], data[: len(_FORMAT)]
-            packed = self._cipher(salt).decrypt(_NONCE, data[start:], header + name.encode())
+            packed = self._derive_cipher(salt).decrypt(_NONCE, data[start:], header + name.encode())
         except InvalidTag:
             raise self._damaged_error(name, "was changed or truncated, or belongs to another system") from None
         try:
@@ -189,39 +189,39 @@ class Archive:
 
     def encode(self, point: RestorePoint) -> bytes:
         """Serializes and encrypts a restore point. Returns the bytes to pass to `add_point`."""
-        return self._encrypt(_point_name(point.sequence), point)
+        return self._encrypt(_format_point_name(point.sequence), point)
 
     def add_point(self, sequence: int, data: bytes) -> bool:
         """Stores an encoded restore point. Returns False if a different point already has this sequence number."""
-        name = _point_name(sequence)
+        name = _format_point_name(sequence)
         # The store's client repeats a request whose reply was lost, and then finds its own object.
         return self.store.create(name, data) or self.store.read(name) == data
 
     def add_root(self, content: bytes) -> None:
         """Stores a root key file."""
-        self.store.replace(f"roots/{root_name(content)}", content)
+        self.store.replace(f"roots/{compute_root_name(content)}", content)
 
     def delete_other_roots(self, content: bytes) -> None:
         """Deletes all root key files from the backup, except the one whose content is `content`."""
         for item in self.store.names("roots"):
-            if item.name != f"roots/{root_name(content)}":
+            if item.name != f"roots/{compute_root_name(content)}":
                 self.store.delete(item.name)
 
     def read_point(self, sequence: int) -> StoredPoint:
         """Reads the restore point with this sequence number."""
-        point, data = self._read(_point_name(sequence), RestorePoint)
+        point, data = self._read(_format_point_name(sequence), RestorePoint)
         return StoredPoint(point, hashlib.sha256(data).digest())
 
     def find_point_at(self, newest: RestorePoint, at_ms: int) -> RestorePoint:
         """Returns the backup's last restore point at or before `at_ms`. Raises BackupError if there is none."""
         sequences = range(newest.first, newest.sequence + 1)
-        count = bisect.bisect_right(sequences, at_ms, key=self._time_ms)
+        count = bisect.bisect_right(sequences, at_ms, key=self._read_time_ms)
         if not count:
             earliest = clocks.format_ms(self.read_point(newest.first).point.at_ms)
             raise BackupError(f"{self.store.url}: expected a time from {earliest} on, found {clocks.format_ms(at_ms)}")
         return self.read_point(sequences[count - 1]).point
 
-    def _time_ms(self, sequence: int) -> int:
+    def _read_time_ms(self, sequence: int) -> int:
         """Returns the time of the restore point with this sequence number, for a binary search.
 
         If that restore point is damaged, returns the time of the next one.
@@ -239,7 +239,9 @@ class Archive:
         digest = None
         for stored in self._read_ahead(range(first, last + 1)):
             if digest not in (None, stored.point.previous):
-                raise self._damaged_error(_point_name(stored.point.sequence), "does not follow the point before it")
+                raise self._damaged_error(
+                    _format_point_name(stored.point.sequence), "does not follow the point before it"
+                )
             digest = stored.digest
             yield stored.point
 
@@ -259,7 +261,7 @@ class Archive:
             yield from self._read(name, list[Change])[0]
         yield from point.changes
 
-    def oldest_needed_base(self, newest: RestorePoint, since_ms: int) -> int:
+    def find_oldest_needed_base(self, newest: RestorePoint, since_ms: int) -> int:
         """Returns the sequence number of the full copy from which a restore to the time `since_ms` starts."""
         base = self.read_point(newest.base).point
         while base.at_ms > since_ms and base.sequence > newest.first:
@@ -272,7 +274,7 @@ class Archive:
         `first` must be a full copy of the data, not only a list of changes.
         """
         for item in self.store.names("points"):
-            if item.name < _point_name(first.sequence):
+            if item.name < _format_point_name(first.sequence):
                 self.store.delete(item.name)
         for item in self.store.names("packs"):
             if item.name < f"packs/{first.generation}":

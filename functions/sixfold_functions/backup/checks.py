@@ -24,7 +24,7 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
     """
     if (backup_settings := settings.read(data_dir)) is not None:
         store = archive.open_system_store(backup_settings.url)
-        if sequence := archive.newest_sequence(store):
+        if sequence := archive.find_newest_sequence(store):
             name = f"points/{sequence:012d}"
             if match := _FORMAT.match(store.read(name, 0, _HEAD_BYTES)):
                 yield f"the object system/{name} of the backup", int(match[1])
@@ -35,7 +35,7 @@ def problems(data_dir: Path, clock: clocks.Clock | None = None) -> Iterator[Prob
     if (backup_settings := settings.read(data_dir)) is None:
         return
     status = settings.read_status(data_dir)
-    age_s = settings.age_s(backup_settings, status, clocks.now_ms(clock or clocks.SystemClock()))
+    age_s = settings.compute_age_s(backup_settings, status, clocks.now_ms(clock or clocks.SystemClock()))
     if status.problem:
         yield Problem(
             f"the backup fails: {status.problem}",

@@ -77,7 +77,7 @@ async def start(
 
     Example:  sixfold backup start s3://backups/sixfold --retention-days 14
     """
-    summary = await _start(base.settings(ctx).data_dir, url, retention_days)
+    summary = await _start(base.get_settings(ctx).data_dir, url, retention_days)
     return Result(summary, [_format_status(summary), _VOLUMES_NOTE])
 
 
@@ -99,7 +99,7 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Backup
         while not (backup_status := settings.read_status(data_dir)).sequence:
             if backup_status.problem:
                 raise BackupError(f"{backup_status.problem}. The backup keeps trying until `sixfold backup stop`")
-            if problem := (await control.send_request(data_dir, "status")).problem(_SERVICE):
+            if problem := (await control.send_request(data_dir, "status")).describe_problem(_SERVICE):
                 raise BackupError(f"expected a first restore point in {url}, but {problem}")
             wait.update(f"copying the system to {url}")
             await _CLOCK.sleep(_POLL_S)
@@ -117,7 +117,7 @@ def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
         raise errors.UsageError(f"{url} would be lost with the system; expected a place outside of {data_dir}")
     recorder.check_seal(root_key.load(data_dir))
     backup_archive = archive.Archive(archive.open_system_store(url), root_key.open_root(data_dir))
-    sequence = archive.newest_sequence(backup_archive.store)
+    sequence = archive.find_newest_sequence(backup_archive.store)
     if is_new and sequence and journal.resume(data_dir, backup_archive.read_point(sequence).digest) is None:
         raise OtherWriterError(url)
 
@@ -128,7 +128,7 @@ def status(ctx: typer.Context) -> Result:
 
     Example:  sixfold backup status
     """
-    summary = _build_summary(base.settings(ctx).data_dir)
+    summary = _build_summary(base.get_settings(ctx).data_dir)
     is_healthy = not summary.problem and summary.latest_ms and summary.age_s <= AGE_S_MAX
     return Result(summary, _format_status(summary), exit_code=0 if is_healthy else 1)
 
@@ -148,7 +148,7 @@ def _build_summary(data_dir: Path) -> BackupSummary:
         earliest=clocks.format_ms(backup_status.earliest_ms),
         latest=clocks.format_ms(backup_status.latest_ms),
         latest_ms=backup_status.latest_ms,
-        age_s=settings.age_s(backup_settings, backup_status, clocks.now_ms(_CLOCK)),
+        age_s=settings.compute_age_s(backup_settings, backup_status, clocks.now_ms(_CLOCK)),
         problem=backup_status.problem,
         warnings=backup_status.warnings,
     )
@@ -181,7 +181,7 @@ async def stop(
 
     Example:  sixfold backup stop
     """
-    url = await _stop(base.settings(ctx).data_dir, force=force)
+    url = await _stop(base.get_settings(ctx).data_dir, force=force)
     needed = "volumes may need their snapshots there" if force else "clones that were made meanwhile read records there"
     message = f"The backup is off. Keys deleted later stay readable in {url}. Before you remove it: {needed}."
     return Result({"url": url, "stopped": True}, message)
@@ -191,9 +191,9 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
     from sixfold_functions.backup import archive, volumes
     from sixfold_functions.volume import client as volume_client
 
-    default_url, current_url = (volume_client.backup_urls(data_dir)[index] for index in (0, -1))
+    default_url, current_url = (volume_client.list_backup_urls(data_dir)[index] for index in (0, -1))
     url = current_url.rpartition("/")[0]
-    has_moved = current_url == volumes.volumes_url(url)
+    has_moved = current_url == volumes.build_volumes_url(url)
     if settings.read(data_dir) is not None or not has_moved:  # otherwise an earlier `stop` has not finished
         url = _require_settings(data_dir).url
     await control.remove(data_dir, _SERVICE)
@@ -201,7 +201,7 @@ async def _stop(data_dir: Path, *, force: bool) -> str:
     with Wait("copying the backups of the volumes") as wait:
         try:
             is_needed = has_moved and not force
-            if is_needed and not await asyncio.to_thread(archive.newest_sequence, archive.open_system_store(url)):
+            if is_needed and not await asyncio.to_thread(archive.find_newest_sequence, archive.open_system_store(url)):
                 raise BackupError(f"{url}: expected this system's backup, found no restore point")
             await asyncio.to_thread(
                 volume_client.back_up_volumes,
@@ -229,7 +229,7 @@ async def verify(
 
     Example:  sixfold backup verify
     """
-    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, pin_file)
+    secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     report = await _verify(url, secrets)
     lines = [f"{report.url}: checked {report.points:,} restore points and {len(report.volumes)} volumes."]
     lines += [f"It can be restored from {first} to {last}." for first, last in report.restorable]
@@ -270,7 +270,7 @@ async def restore(
 
     Example:  sixfold restore s3://backups/sixfold --to 2026-11-25T12:00:03Z
     """
-    secrets = _Secrets(base.settings(ctx).data_dir, passphrase_file, pin_file)
+    secrets = _Secrets(base.get_settings(ctx).data_dir, passphrase_file, pin_file)
     restored = await _restore(ctx, url, to, secrets, keeps_topics=keep_topics)
     lines = [f"The system is back as of {restored.at}. Start it as before, with `sixfold up`."]
     lines += [f"warning: {warning}" for warning in restored.warnings]
@@ -294,13 +294,13 @@ async def _restore(
             data_dir,
             registry=base.get_catalog(ctx).events_only.registry,
             clock=_CLOCK,
-            bus_url=base.settings(ctx).bus_url,
+            bus_url=base.get_settings(ctx).bus_url,
             keeps_topics=keeps_topics,
             progress=wait.update,
         )
     try:
         if backup.seal.waits_for != "credential":  # systemd passes the credential to each process
-            unseal_secrets.put(data_dir, backup.seal.shared_secret())
+            unseal_secrets.put(data_dir, backup.seal.get_shared_secret())
     except root_key.RootKeyError as error:
         restored.warnings.append(f"the system is sealed: {error}; then run `sixfold kms unseal`")
     return restored
@@ -334,7 +334,7 @@ class _Secrets:
                 passphrase=root_key.read_passphrase(self.passphrase_file) if self.passphrase_file else "",
                 pin=root_key.read_line(self.pin_file, "PIN") if self.pin_file else "",
             )
-        secret = root_key.unseal_secret(self.data_dir, include_stored=root_key.file_path(self.data_dir).exists())
+        secret = root_key.unseal_secret(self.data_dir, include_stored=root_key.get_file_path(self.data_dir).exists())
         if secret.passphrase or secret.pin or secret.shared_secret or seal.waits_for == "credential":
             return secret
         if not sys.stdin.isatty():

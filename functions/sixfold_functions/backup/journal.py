@@ -40,7 +40,7 @@ class Cursor(NamedTuple):
     stamps: dict[bytes, Stamp]
 
 
-def _path(data_dir: Path) -> Path:
+def _get_path(data_dir: Path) -> Path:
     return data_dir / settings.DIRECTORY / "journal"
 
 
@@ -63,7 +63,7 @@ def _parse_entries(data: bytes) -> Iterator[tuple[JournalEntry, int]]:
 
 def append(data_dir: Path, entry: JournalEntry) -> None:
     """Appends `entry` to the journal, durably. The function `resume` or `replace` must have been called before."""
-    with _path(data_dir).open("ab") as file:
+    with _get_path(data_dir).open("ab") as file:
         file.write(_frame_entry(entry))
         file.flush()
         platform.sync_data(file.fileno())
@@ -74,7 +74,7 @@ def replace(data_dir: Path, base: JournalEntry | None) -> None:
 
     If `base` is None, the journal becomes empty.
     """
-    private_files.replace(_path(data_dir), b"" if base is None else _frame_entry(base))
+    private_files.replace(_get_path(data_dir), b"" if base is None else _frame_entry(base))
 
 
 def resume(data_dir: Path, digest: bytes) -> Cursor | None:
@@ -82,7 +82,7 @@ def resume(data_dir: Path, digest: bytes) -> Cursor | None:
 
     Deletes the journal's entries after that point. Returns None if the journal does not have that point.
     """
-    path, cursor = _path(data_dir), Cursor({}, {})
+    path, cursor = _get_path(data_dir), Cursor({}, {})
     for entry, end in _parse_entries(path.read_bytes() if path.exists() else b""):
         if entry.is_base:
             cursor = Cursor({}, {})

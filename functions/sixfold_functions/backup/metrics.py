@@ -17,11 +17,11 @@ METRICS = (AGE,)
 
 def routes(gateway: Gateway) -> list[Route]:
     """Adds the metric for the backup's age to the gateway. Returns an empty list, because it adds no HTTP route."""
-    gateway.sources.append(MetricSource(METRICS, functools.partial(samples, gateway.process)))
+    gateway.sources.append(MetricSource(METRICS, functools.partial(collect_samples, gateway.process)))
     return []
 
 
-async def samples(process: Process) -> Sequence[Sample]:
+async def collect_samples(process: Process) -> Sequence[Sample]:
     """Returns the metric for the age of the backup; nothing while the backup is turned off.
 
     The age also grows while the backup service is down.
@@ -30,4 +30,4 @@ async def samples(process: Process) -> Sequence[Sample]:
     if backup_settings is None:
         return []
     status = settings.read_status(process.data_dir)
-    return [Sample(AGE.name, {}, settings.age_s(backup_settings, status, clocks.now_ms(process.clock)))]
+    return [Sample(AGE.name, {}, settings.compute_age_s(backup_settings, status, clocks.now_ms(process.clock)))]

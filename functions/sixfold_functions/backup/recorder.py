@@ -126,7 +126,7 @@ class Recorder:
         if page.diverged:
             raise DivergedError("the bus has lost records that the backup has; starting a full backup")
         for batch in page.batches:
-            key = changes.position_key(batch.topic_id, batch.partition)
+            key = changes.format_position_key(batch.topic_id, batch.partition)
             self._positions[key] = self._new_positions[key] = batch.last_offset + 1
         new_page, self._last = _without_repeats(page, self._last), msgspec.structs.replace(page, batches=[], rows=[])
         if new_page != changes.Page():
@@ -134,14 +134,14 @@ class Recorder:
         return page.complete
 
     def _read_root(self) -> tuple[bytes, list[bytes]]:
-        path = root_key.file_path(self._process.data_dir)
+        path = root_key.get_file_path(self._process.data_dir)
         while True:
             content = path.read_bytes()
             self._vault.invalidate()
             root = self._vault.root
             if content == path.read_bytes():  # otherwise it was replaced meanwhile, which wipes the old file
                 check_seal(file_format.decode(content))
-                return content, archive.domain_keys(root)
+                return content, archive.fingerprint_domain_keys(root)
 
     def _add(self, change: Change) -> None:
         if self.abandoned:

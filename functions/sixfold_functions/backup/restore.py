@@ -93,7 +93,7 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
     This call blocks. Raises SixfoldError.
     """
     store = archive.open_system_store(url)
-    sequence = archive.newest_sequence(store)
+    sequence = archive.find_newest_sequence(store)
     if not sequence:
         raise BackupError(f"{url}: expected the backup of a system, found no restore point; check the URL")
     roots: dict[str, tuple[bytes, file_format.KeySet, Seal]] = {}
@@ -102,11 +102,15 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
     for item in store.names("roots")[:_ROOTS_MAX]:
         content = store.read(item.name)
         try:
-            if item.name != f"roots/{archive.root_name(content)}":
+            if item.name != f"roots/{archive.compute_root_name(content)}":
                 raise DamagedError(f"{url}: the object system/{item.name} was changed or truncated")
             document = file_format.decode(content)
             check_seal(document)  # anyone could forge a backup under a key file
-            roots[archive.root_name(content)] = content, document.decrypt(get_secret(document.seal)), document.seal
+            roots[archive.compute_root_name(content)] = (
+                content,
+                document.decrypt(get_secret(document.seal)),
+                document.seal,
+            )
         except errors.SixfoldError as error:
             failure = error
         except msgspec.MsgspecError as error:
@@ -115,13 +119,13 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
         raise failure
     any_root = next(iter(roots.values()))
     backup_archive = Archive(store, any_root[1])
-    newest, damage = _newest_readable(backup_archive, sequence)
+    newest, damage = _find_newest_readable(backup_archive, sequence)
     if newest.root not in roots and not damage:
         raise failure
     return Backup(url, backup_archive, newest, damage, *roots.get(newest.root, any_root))
 
 
-def _newest_readable(backup_archive: Archive, sequence: int) -> tuple[RestorePoint, str]:
+def _find_newest_readable(backup_archive: Archive, sequence: int) -> tuple[RestorePoint, str]:
     damage = ""
     for candidate in range(sequence, max(0, sequence - _DAMAGED_POINTS_MAX), -1):
         try:
@@ -144,7 +148,7 @@ def plan_restore(backup: Backup, at_ms: int | None) -> RestorePlan:
     if at_ms is None and backup.damage:
         raise DamagedError(f"{backup.damage}. For the last second before it, use --to {clocks.format_ms(newest.at_ms)}")
     point = newest if at_ms is None else backup.archive.find_point_at(newest, at_ms)
-    stored = volume_client.list_volume_backups(volumes.volumes_url(backup.url), point.cut_ms)
+    stored = volume_client.list_volume_backups(volumes.build_volumes_url(backup.url), point.cut_ms)
     while at_ms is None and (behind := volumes.find_lagging(point.volume_lsns, point.cut_ms, stored)):
         if point.sequence == newest.first or newest.at_ms - point.at_ms > 6 * SILENCE_MS:
             raise BackupError(
@@ -183,7 +187,7 @@ def _read_changes(backup: Backup, point: RestorePoint, progress: Progress, first
             yield change
 
 
-def _changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[Change]:
+def _iter_changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progress) -> Iterator[Change]:
     """Returns the changes to files and topics that restore the system to the point in time that `plan` names.
 
     KMS keys are an exception: the result has the newest keys, unless the backup is damaged. Adds warnings to `plan`.
@@ -219,11 +223,11 @@ def check_empty(data_dir: Path) -> None:
 
 async def check_no_writer(backup: Backup, clock: clocks.Clock) -> None:
     """Raises BackupError if a system still writes to the backup. Waits `SILENCE_MS` at most."""
-    before = await asyncio.to_thread(archive.newest_sequence, backup.archive.store)
+    before = await asyncio.to_thread(archive.find_newest_sequence, backup.archive.store)
     wait_ms = min(SILENCE_MS, backup.newest.at_ms + SILENCE_MS - clocks.now_ms(clock))
     if wait_ms > 0:
         await clock.sleep(wait_ms / 1000)
-    after = await asyncio.to_thread(archive.newest_sequence, backup.archive.store)
+    after = await asyncio.to_thread(archive.find_newest_sequence, backup.archive.store)
     if after != (before if backup.damage else backup.newest.sequence):
         raise BackupError(
             f"a running system writes to {backup.url}, and a restored one would take the backup over; stop that "
@@ -268,7 +272,7 @@ async def restore(
             process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
             restored = await volume_client.restore_volumes(
                 process,
-                volumes.volumes_url(backup.url),
+                volumes.build_volumes_url(backup.url),
                 point.cut_ms,
                 without=plan.later_volumes,
                 progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
@@ -316,7 +320,7 @@ def _write_all(
         if bus_url:
             importer = buses.open_importer(bus_url, data_dir=data_dir, clock=clock, journal=mark)
             stack.callback(importer.close)
-        for change in _changes_to_restore(backup, plan, progress):
+        for change in _iter_changes_to_restore(backup, plan, progress):
             if not isinstance(change, BusPage):
                 files.check(change)
                 _write(data_dir / os.fsdecode(change.path), change)
@@ -327,8 +331,8 @@ def _write_all(
     progress("syncing files")
     for path in files.sizes:
         platform.sync_path(data_dir / os.fsdecode(path))
-    private_files.make_directory(root_key.file_path(data_dir).parent)
-    private_files.replace(root_key.file_path(data_dir), backup.root_file)
+    private_files.make_directory(root_key.get_file_path(data_dir).parent)
+    private_files.replace(root_key.get_file_path(data_dir), backup.root_file)
     backup_settings = settings.SystemBackupSettings(
         url=backup.url,
         started_ms=clocks.now_ms(clock),
@@ -392,7 +396,7 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
     """Reads, decrypts and checks every object that a restore to any time needs. Writes nothing. Raises StoreError."""
     ranges, findings = await asyncio.to_thread(_verify_points, backup, progress)
     progress("volumes")
-    reports = await volume_client.verify_volumes(volumes.volumes_url(backup.url))
+    reports = await volume_client.verify_volumes(volumes.build_volumes_url(backup.url))
     findings += [
         f"volume {report.volume}: {finding.object} {finding.problem}"
         for report in reports
@@ -401,7 +405,7 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
     warnings: list[str] = []
     try:
         last, _, warnings = await asyncio.to_thread(plan_restore, backup, None)
-        since_ms = await asyncio.to_thread(_earliest_ms, backup, last)
+        since_ms = await asyncio.to_thread(_compute_earliest_ms, backup, last)
         ranges = [(max(first_ms, since_ms), min(last_ms, last.at_ms)) for first_ms, last_ms in ranges]
         ranges = [(first_ms, last_ms) for first_ms, last_ms in ranges if first_ms <= last_ms]
     except BackupError as error:
@@ -412,16 +416,17 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
         restorable=[(clocks.format_ms(first_ms), clocks.format_ms(last_ms)) for first_ms, last_ms in ranges],
         volumes=[report.volume for report in reports],
         findings=findings,
-        warnings=warnings + volumes.unencrypted_warning(report.volume for report in reports if report.keys.get("")),
+        warnings=warnings
+        + volumes.format_unencrypted_warning(report.volume for report in reports if report.keys.get("")),
     )
 
 
-def _earliest_ms(backup: Backup, last: RestorePoint) -> int:
+def _compute_earliest_ms(backup: Backup, last: RestorePoint) -> int:
     """Returns the earliest time to which all volumes can be restored, rounded to a whole second.
 
     `last` must be a usable restore point; the result is never later than its time. This call blocks.
     """
-    stored = volume_client.list_volume_backups(volumes.volumes_url(backup.url), last.cut_ms)
+    stored = volume_client.list_volume_backups(volumes.build_volumes_url(backup.url), last.cut_ms)
     started_at_ms = max((volume_backup.earliest_ms for volume_backup in stored), default=0)
     return min(last.at_ms, (started_at_ms + archive.IDLE_MS) // 1000 * 1000)  # its point may be IDLE_MS older
 

@@ -69,7 +69,7 @@ class Scanner:
         for repository in Path(self._data_dir, "git").glob("*.git"):
             try:
                 inode, file = repository.stat().st_ino, repository / inventory.PUBLISHED
-                stamp = self._stamp("", file.stat())
+                stamp = self._build_stamp("", file.stat())
                 is_known = stamp != _RACY and inode in before and before[inode][0] == stamp
                 self._published[inode] = before[inode] if is_known else (stamp, file.read_bytes())
             except (FileNotFoundError, NotADirectoryError):
@@ -97,7 +97,7 @@ class Scanner:
         raise BackupError(f"{self._data_dir}/{path} changed during {PASSES_MAX} attempts to read it; retrying")
 
     def _scan_once(self, path: str, file_stat: os.stat_result) -> None:
-        stamp, stamps = self._stamp("", file_stat), self._stamps.setdefault(path, {})
+        stamp, stamps = self._build_stamp("", file_stat), self._stamps.setdefault(path, {})
         unchanged = self._unchanged.get(path)
         if unchanged is not None and unchanged[0] == stamp:
             for name in unchanged[1]:
@@ -128,7 +128,7 @@ class Scanner:
                 self._remove(directory, name)
             elif path.startswith("git/") and path.split("/", 2)[-1] == inventory.PUBLISHED:
                 self._add_published_file(directory, name)
-            elif previous_stamp == _RACY or previous_stamp != self._stamp(path, file_stat):
+            elif previous_stamp == _RACY or previous_stamp != self._build_stamp(path, file_stat):
                 self._read_file(directory, name)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
             self._remove(directory, name)
@@ -137,7 +137,7 @@ class Scanner:
         path = _join(directory, name)
         with open(f"{self._data_dir}/{path}", "rb") as file:
             file_stat = os.fstat(file.fileno())
-            stamp = self._stamp(path, file_stat)
+            stamp = self._build_stamp(path, file_stat)
             for offset in range(0, max(file_stat.st_size, 1), CHUNK_BYTES):
                 data = file.read(min(CHUNK_BYTES, file_stat.st_size - offset))
                 self._add(Chunk(os.fsencode(path), file_stat.st_mode & 0o777, offset, data))
@@ -153,7 +153,7 @@ class Scanner:
             self._add(Chunk(os.fsencode(_join(directory, name)), 0o600, 0, published[1]))
             self._remember(directory, name, published[0])
 
-    def _stamp(self, path: str, file_stat: os.stat_result) -> Stamp:
+    def _build_stamp(self, path: str, file_stat: os.stat_result) -> Stamp:
         if inventory.is_immutable(path):
             return 0, file_stat.st_size, 0  # git updates the time of an object that it receives again
         is_young = abs(self._clock.now() * 1e9 - file_stat.st_mtime_ns) < RACY_WINDOW_NS

@@ -84,7 +84,7 @@ class BackupWriter:
     async def open(self) -> None:
         """Finds the newest restore point in the backup, and checks that this system wrote it."""
         data_dir = self._process.data_dir
-        sequence = await asyncio.to_thread(archive.newest_sequence, self.archive.store)
+        sequence = await asyncio.to_thread(archive.find_newest_sequence, self.archive.store)
         cursor = None
         if sequence:
             self.newest = await asyncio.to_thread(self.archive.read_point, sequence)
@@ -165,7 +165,7 @@ class BackupWriter:
             at_ms=max(cut.at_ms, 0 if last is None else last.at_ms),
             cut_ms=cut.cut_ms,
             bus=self._process.bus_url.partition(":")[0],
-            root=archive.root_name(cut.root_file),
+            root=archive.compute_root_name(cut.root_file),
             domain_keys=cut.domain_keys,
             volume_lsns=cut.volume_lsns,
             packs=collected.packs,
@@ -199,7 +199,7 @@ class BackupWriter:
             self._housekeeping = asyncio.create_task(self._run_housekeeping(newest, now_ms))
 
     def _apply_retention(self, newest: RestorePoint, now_ms: int) -> None:
-        self._first = self.archive.oldest_needed_base(newest, now_ms - self._settings.retention_days * DAY_MS)
+        self._first = self.archive.find_oldest_needed_base(newest, now_ms - self._settings.retention_days * DAY_MS)
         # Objects are deleted only after a stored point has said that they are not needed.
         if self._first == newest.first != self._deleted_before:
             first = self.archive.read_point(newest.first).point
@@ -262,13 +262,13 @@ class BackupService:
             is_done = await self.step()
             if is_last:
                 return
-            retry_s = 0 if is_done else Backoff(RETRY_S, RETRY_S_MAX).delay_s(self._failed_uploads + 1)
+            retry_s = 0 if is_done else Backoff(RETRY_S, RETRY_S_MAX).compute_delay_s(self._failed_uploads + 1)
             await clock.sleep(retry_s + 1 - (clock.now() - DELAY_S) % 1)
 
     async def step(self) -> bool:
         """Backs up what has changed. If that fails, writes the error to the service's status and returns False."""
         try:
-            await self._step()
+            await self._run_step()
             self._failed_uploads = 0
         except (errors.SixfoldError, OSError) as error:
             if str(error) != self.status.problem:
@@ -288,20 +288,20 @@ class BackupService:
             await self._writer.close()
         self._writer = None
 
-    async def _step(self) -> None:
+    async def _run_step(self) -> None:
         writer = self._writer or await self._open()
         point = await writer.step()
         if point is not None:
             self._pending_points.append(_PendingPoint(point.at_ms, point.cut_ms, point.volume_lsns))
         if not self._url and point is not None:
-            url = volumes.volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
+            url = volumes.build_volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
             await asyncio.to_thread(volume_client.back_up_volumes, self._process.data_dir, url)
             self._url, self._volumes = url, await asyncio.to_thread(volume_client.list_volume_backups, url)
-        if self._url and self._pending_points and self._lagging_volumes(self._pending_points[-1]):
+        if self._url and self._pending_points and self._find_lagging_volumes(self._pending_points[-1]):
             self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, self._url)
         latest_ms = self.status.latest_ms
         # A point with the lost records of a deleted volume is never reached. It must not hold up the later ones.
-        unreached = sum(1 for _ in itertools.takewhile(self._lagging_volumes, reversed(self._pending_points)))
+        unreached = sum(1 for _ in itertools.takewhile(self._find_lagging_volumes, reversed(self._pending_points)))
         while len(self._pending_points) > unreached:
             latest_ms = self._pending_points.popleft().at_ms
         self.status = settings.SystemBackupStatus(
@@ -313,7 +313,7 @@ class BackupService:
             ),
             latest_ms=latest_ms,
             sequence=0 if writer.newest is None else writer.newest.point.sequence,
-            warnings=[*filter(None, [writer.warning]), *self._warnings()],
+            warnings=[*filter(None, [writer.warning]), *self._collect_warnings()],
         )
 
     def _read_settings(self) -> settings.SystemBackupSettings:
@@ -332,17 +332,17 @@ class BackupService:
         await self._writer.open()
         return self._writer
 
-    def _lagging_volumes(self, point: _PendingPoint) -> dict[str, int]:
+    def _find_lagging_volumes(self, point: _PendingPoint) -> dict[str, int]:
         return volumes.find_lagging(point.volume_lsns, point.cut_ms, self._volumes)
 
-    def _warnings(self) -> list[str]:
-        warnings = volumes.unencrypted_warning(
+    def _collect_warnings(self) -> list[str]:
+        warnings = volumes.format_unencrypted_warning(
             volume_backup.volume
             for volume_backup in self._volumes
             if volume_backup.last_lsn and not volume_backup.encrypted
         )
         if self._pending_points and self._pending_points[-1].at_ms - self._pending_points[0].at_ms > 10_000:
-            names = ", ".join(self._lagging_volumes(self._pending_points[0]))
+            names = ", ".join(self._find_lagging_volumes(self._pending_points[0]))
             warnings.append(f"waiting for the backup of volume {names}; start it, or see `sixfold logs volume.backup`")
         return warnings
 

@@ -76,7 +76,7 @@ def write_status(data_dir: Path, status: SystemBackupStatus) -> None:
     draft.replace(draft.with_suffix(".json"))
 
 
-def age_s(settings: SystemBackupSettings, status: SystemBackupStatus, now_ms: int) -> float:
+def compute_age_s(settings: SystemBackupSettings, status: SystemBackupStatus, now_ms: int) -> float:
     """Returns the seconds since the last backed-up second, or since the backup was started if there is none yet."""
     # After the clock was set back, that second is in the future and says nothing.
     return abs(now_ms - (status.latest_ms or settings.started_ms)) / 1000

@@ -20,7 +20,7 @@ _DATABASE_VOLUME = re.compile(r"mysql\d*-")
 _DURABLE = VolumeDurableAdvanced.__event__.topic
 
 
-def unencrypted_warning(names: Iterable[str]) -> list[str]:
+def format_unencrypted_warning(names: Iterable[str]) -> list[str]:
     """Returns a list with one warning, which says that the volumes in `names` are not encrypted in the backup.
 
     The warning omits volumes of databases, because a database encrypts its own data. If no other volume remains, the
@@ -34,7 +34,7 @@ def unencrypted_warning(names: Iterable[str]) -> list[str]:
     return [warning] if joined_names else []
 
 
-def volumes_url(url: str) -> str:
+def build_volumes_url(url: str) -> str:
     """Returns the URL of the volumes' backups inside the backup at `url`."""
     return f"{url.rstrip('/')}/volumes"
 

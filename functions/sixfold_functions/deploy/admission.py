@@ -50,10 +50,10 @@ def get_file_exists_behavior(options: str) -> str:
 async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
     """Returns the id of the request's group. Creates the group and its application if they do not exist."""
     deploy_catalog = await catalog.read(ctx.process)
-    group = deploy_catalog.group(request.application, request.group)
+    group = deploy_catalog.find_group(request.application, request.group)
     if group is None:
         changes: list[catalog.Change] = []
-        application = deploy_catalog.application(request.application)
+        application = deploy_catalog.find_application(request.application)
         if application is None:
             application = catalog.new_application(request.application, str(uuid.uuid4()), ctx.clock.now())
             changes.append(catalog.APPLICATIONS.put(application.id, application))

@@ -34,7 +34,7 @@ async def sign(
             events=events,
             ignore_failures=ignore_failures,
             file_exists_behavior=admission.get_file_exists_behavior(spec.options),
-            environment={"INSTANCE_ADDRESS": address, **sources.bundle_environment(spec.location)},
+            environment={"INSTANCE_ADDRESS": address, **sources.build_bundle_environment(spec.location)},
             heartbeat_ms=limits.agent_timeout_ms // 4,
             # A command to stop must outlast the one that it stops, which may still arrive.
             expires_at_ms=now_ms + (limits.agent_timeout_ms if events else limits.step_ms_max),

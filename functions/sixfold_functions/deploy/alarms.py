@@ -47,7 +47,7 @@ class AlarmState(NamedTuple):
     """Whether the alarm's Prometheus query failed."""
 
 
-async def reason_to_stop(process: Process, names: Sequence[str], *, ignore_errors: bool) -> str:
+async def find_reason_to_stop(process: Process, names: Sequence[str], *, ignore_errors: bool) -> str:
     """Checks the alarms `names`, and returns the reason to stop a deployment; empty if there is none.
 
     An alarm that is on is a reason. So is an alarm whose query fails, unless `ignore_errors` is set. Unknown alarms are

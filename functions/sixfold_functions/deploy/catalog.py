@@ -67,19 +67,19 @@ class Catalog(Entries):
         """Ids by (application id, group name), and by ("", application name)."""
 
     def index(self, kind: str, key: str, before: object, after: object) -> None:
-        old_name, new_name = _index_name(before), _index_name(after)
+        old_name, new_name = _get_index_name(before), _get_index_name(after)
         if old_name and self._ids.get(old_name) == key:
             del self._ids[old_name]
         if new_name:
             self._ids[new_name] = key
 
-    def application(self, name: str) -> Application | None:
+    def find_application(self, name: str) -> Application | None:
         """Returns the application with this name, or None."""
         return self.applications.get(self._ids.get(("", name), ""))
 
-    def group(self, application: str, name: str) -> Group | None:
-        """Returns the deployment group `name` of the application `application`, or None."""
-        owner = self.application(application)
+    def find_group(self, application: str, name: str) -> Group | None:
+        """Returns the deployment group `name` of `application`, or None."""
+        owner = self.find_application(application)
         if owner is None:
             return None
         return self.groups.get(self._ids.get((owner.id, name), ""))
@@ -100,7 +100,7 @@ class Catalog(Entries):
         return self.instances[instance].address if instance in self.instances else ""
 
 
-def _index_name(entry: object) -> tuple[str, str] | None:
+def _get_index_name(entry: object) -> tuple[str, str] | None:
     if isinstance(entry, Application):
         return "", entry.name
     if isinstance(entry, Group):
@@ -146,7 +146,7 @@ STORE = Store(DeployCatalogChanged, Catalog)
 read, lock, write = STORE.read, STORE.lock, STORE.write
 
 
-async def snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:
+async def read_snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:
     """Reads the catalog once, for a caller without a Process. The topic must exist. Raises BusError."""
     catalog = Catalog()
     await reader.read_once(bus, registry, "deploy.catalog", catalog.apply)

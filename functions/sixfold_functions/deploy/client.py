@@ -61,7 +61,7 @@ class History:
             if oldest is not None:
                 del self.deployments[oldest.deployment_id], self._groups[oldest.group_id][oldest.deployment_id]
 
-    def newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
+    def list_newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
         """Returns the deployments of a group, or of all groups."""
         deployments = self._groups.get(group_id, {}) if group_id else self.deployments
         return sorted(deployments.values(), key=lambda deployment: deployment.created_at_ms)[::-1]
@@ -168,7 +168,7 @@ class Target(msgspec.Struct, kw_only=True):
                 self.steps[name] = msgspec.structs.replace(step, **ended)
 
 
-async def target_changes(
+async def read_target_changes(
     process: Process, deployment: DeploymentChanged, *, follow: bool = False
 ) -> AsyncGenerator[DeploymentTargetChanged, None]:
     """Yields what has happened to the instances of a deployment, in order. The topic keeps it for 30 days.
@@ -194,24 +194,24 @@ async def target_changes(
 async def read_targets(process: Process, deployment: DeploymentChanged) -> dict[str, Target]:
     """Returns the instances of a deployment by name, in the order in which they are deployed."""
     targets: dict[str, Target] = {}
-    async for event in target_changes(process, deployment):
+    async for event in read_target_changes(process, deployment):
         targets.setdefault(event.instance, Target(instance=event.instance)).apply(event)
     return targets
 
 
-async def group_tags(process: Process, application: str, group: str) -> dict[str, str]:
+async def read_group_tags(process: Process, application: str, group: str) -> dict[str, str]:
     """Returns the tags of a deployment group, or an empty dict if the group does not exist."""
-    entry = (await catalog.read(process)).group(application, group)
+    entry = (await catalog.read(process)).find_group(application, group)
     return dict(entry.tags) if entry else {}
 
 
-async def alarm_state(process: Process, name: str) -> alarms.AlarmState | None:
+async def read_alarm_state(process: Process, name: str) -> alarms.AlarmState | None:
     """Returns the state of an alarm now; None if there is no such alarm."""
     alarm = (await catalog.read(process)).alarms.get(name)
     return None if alarm is None else await alarms.evaluate(process, alarm)
 
 
-async def last_seen(process: Process) -> dict[str, int]:
+async def read_last_seen(process: Process) -> dict[str, int]:
     """Returns when the agent of each instance last asked for commands, in Unix milliseconds; exact to a minute."""
     return {event.instance: event.seen_at_ms async for event in read(process, AgentSeen)}
 

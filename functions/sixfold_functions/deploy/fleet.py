@@ -70,9 +70,9 @@ def list_instances(deploy_catalog: catalog.Catalog, name: str) -> list[Instance]
     return sorted(instances, key=lambda instance: (instance.register_time, instance.name))
 
 
-async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
+async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
     """Lists the `deploy.agent` processes that must run, one for each local instance. Returns the options of each."""
-    deploy_catalog = await catalog.snapshot(bus, registry)
+    deploy_catalog = await catalog.read_snapshot(bus, registry)
     launched = [
         name
         for name, instance in deploy_catalog.instances.items()
@@ -89,7 +89,7 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
     """
     deploy_catalog = await catalog.read(process)
     first = get_fleet(deploy_catalog, original).copy_of or original
-    name = f"{first[:90]}-{_digest(deployment_id)}"
+    name = f"{first[:90]}-{_compute_digest(deployment_id)}"
     fleet = replace(get_fleet(deploy_catalog, original), name=name, copy_of=first)
     zones = [instance.zone for instance in list_instances(deploy_catalog, original)]
     await catalog.write(process, catalog.FLEETS.put(name, fleet))
@@ -101,7 +101,7 @@ async def copy(process: Process, original: str, deployment_id: str, *, size: int
 
 def list_copied_instances(deploy_catalog: catalog.Catalog, deployment_id: str) -> list[str]:
     """Returns the instances that were started for a deployment as a copy of an existing fleet."""
-    ending = f"-{_digest(deployment_id)}"
+    ending = f"-{_compute_digest(deployment_id)}"
     return [name for name, instance in deploy_catalog.instances.items() if instance.launched_for.endswith(ending)]
 
 
@@ -110,7 +110,7 @@ async def launch(process: Process, fleet: Fleet, count: int, *, seed: str, zones
 
     Raises FleetError if one does not start. All of them are ended then.
     """
-    names = [f"i-{_digest(f'{fleet.name}/{seed}/{index}', 12)}" for index in range(count)]
+    names = [f"i-{_compute_digest(f'{fleet.name}/{seed}/{index}', 12)}" for index in range(count)]
     try:
         await _await_all(
             _launch(process, fleet, name, zones[n % len(zones)] if zones else "") for n, name in enumerate(names)
@@ -130,7 +130,7 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
         return
     registration.ensure_credential(process.data_dir, name)
     if entry is None:
-        entry = catalog.new_instance(name, _digest(name), process.clock.now())
+        entry = catalog.new_instance(name, _compute_digest(name), process.clock.now())
         await catalog.write(process, catalog.INSTANCES.put(name, replace(entry, launched_for=fleet.name)))
     if fleet.start:
         last_line = await _run(process, fleet, "start", name, INSTANCE_ZONE=zone)
@@ -141,7 +141,7 @@ async def _launch(process: Process, fleet: Fleet, name: str, zone: str) -> None:
             )
         await registration.register(process, name, tags={ADDRESS_TAG: address})  # for the stop command
     else:
-        address = registration.loopback_address(process.data_dir, name)
+        address = registration.assign_loopback_address(process.data_dir, name)
         await control.send_request(process.data_dir, "start", [f"{_AGENT}.{name}"], timeout_s=fleet.timeout_s)
     deadline_s = process.clock.monotonic() + fleet.timeout_s
     while not await _has_agent(process, name):
@@ -250,7 +250,7 @@ async def _run(process: Process, fleet: Fleet, command: str, instance: str, **va
         **variables,
         "INSTANCE_ID": instance,
         "FLEET_NAME": fleet.name,
-        "GATEWAY_URL": system_file.gateway_url(process.data_dir) or "",
+        "GATEWAY_URL": system_file.read_gateway_url(process.data_dir) or "",
         "CREDENTIAL_FILE": str(registration.ensure_credential(process.data_dir, instance).absolute()),
         "PUBLIC_KEY_FILE": str(signed_command.ensure_key_pair(process.data_dir).absolute()),
     }
@@ -274,12 +274,12 @@ async def _run(process: Process, fleet: Fleet, command: str, instance: str, **va
                     os.killpg(child.pid, signal.SIGKILL)
                 await child.wait()
         if code:
-            last_line = _last_line(errors) or _last_line(output) or "no output"
+            last_line = _read_last_line(errors) or _read_last_line(output) or "no output"
             raise FleetError(f"the {command} command of {instance} failed with exit code {code}: {last_line}")
-        return _last_line(output)
+        return _read_last_line(output)
 
 
-def _last_line(file: IO[bytes]) -> str:
+def _read_last_line(file: IO[bytes]) -> str:
     size = os.fstat(file.fileno()).st_size
     tail = os.pread(file.fileno(), _OUTPUT_BYTES_MAX, max(0, size - _OUTPUT_BYTES_MAX))
     return tail.decode(errors="replace").strip().rpartition("\n")[2].strip()
@@ -304,5 +304,5 @@ async def _await_all(works: Iterable[Awaitable[None]]) -> None:
         raise errors[0]
 
 
-def _digest(text: str, digits: int = 8) -> str:
+def _compute_digest(text: str, digits: int = 8) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:digits]

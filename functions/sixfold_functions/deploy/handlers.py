@@ -82,7 +82,7 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
         spec = DeploymentSpec(**msgspec.structs.asdict(event))
         ctx.emit(DeploymentAccepted(group_id=group_id, spec=spec, problem=problem))
     elif isinstance(event, DeploymentStopRequested):
-        if group := (await catalog.read(ctx.process)).group(event.application, event.group):
+        if group := (await catalog.read(ctx.process)).find_group(event.application, event.group):
             stop = DeploymentSignalled(
                 group_id=group.id,
                 deployment_id=event.deployment_id,
@@ -93,7 +93,7 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
             ctx.emit(stop)
     elif event.entry.startswith(("instance/", "balancer/")):
         deploy_catalog = await catalog.read(ctx.process)
-        ctx.emit(*balancers.requests_after(event, deploy_catalog))
+        ctx.emit(*balancers.build_requests_after(event, deploy_catalog))
         if event.entry.startswith("instance/"):
             ctx.emit(*admission.build_membership_events(event, deploy_catalog, ctx.record.timestamp_ms))
 
@@ -156,7 +156,7 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
     elif isinstance(event, AlarmCheckRequested):
         if clocks.now_ms(ctx.clock) - ctx.record.timestamp_ms > ALARM_CHECK_AGE_MS_MAX:
             return
-        if reason := await alarms.reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
+        if reason := await alarms.find_reason_to_stop(ctx.process, event.alarms, ignore_errors=event.ignore_errors):
             ctx.emit(
                 DeploymentSignalled(
                     group_id=event.group_id, deployment_id=event.deployment_id, signal="alarm", reason=reason
@@ -224,7 +224,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     name="deploy.agent",
     options="instance",
     instances=[{"instance": instance} for instance in fleet.INSTANCES],
-    current=fleet.current,
+    current=fleet.list_processes,
     preload="sixfold_functions.deploy.agent.service",
     bus=False,
 )
@@ -235,7 +235,13 @@ async def run_agent(process: Process) -> None:
     await agent_service.run(process)
 
 
-@service(name="deploy.balancer", reads="deploy.catalog", options="name", instances=(), current=balancer_service.current)
+@service(
+    name="deploy.balancer",
+    reads="deploy.catalog",
+    options="name",
+    instances=(),
+    current=balancer_service.list_processes,
+)
 async def run_balancer(process: Process) -> None:
     """Runs the HAProxy of one load balancer."""
     await balancer_service.run(process)

@@ -154,7 +154,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         assert self.plan is not None, "a deployment has phases once it is prepared"
         return self.plan.phases[self.phase]
 
-    def command_id(self, instance: str) -> str:
+    def get_command_id(self, instance: str) -> str:
         """Returns the id of the command that `instance` is running now. The deployment to it must be in progress."""
         return f"{self.id}/{instance}/{self.phase}.{self.targets[instance].first}"
 
@@ -254,8 +254,8 @@ def exclude_instances(retirement: Retirement, instances: frozenset[str]) -> Reti
 
 def join_names(items: Sequence[str]) -> str:
     """Joins the first few `items` for a message, and adds how many more there are."""
-    more = len(items) - _LISTED_NAMES_MAX
-    return "; ".join(items[:_LISTED_NAMES_MAX]) + (f"; and {more} more" if more > 0 else "")
+    unlisted_count = len(items) - _LISTED_NAMES_MAX
+    return "; ".join(items[:_LISTED_NAMES_MAX]) + (f"; and {unlisted_count} more" if unlisted_count > 0 else "")
 
 
 def format_still_serving(instances: Sequence[str]) -> str:

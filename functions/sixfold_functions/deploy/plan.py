@@ -97,15 +97,15 @@ def resolve_config(name: str, stored: Mapping[str, Config]) -> Config:
     raise PlanError("HEALTH_CONSTRAINTS_INVALID", f"config is {name[:120]!r}; expected {CONFIGS}")
 
 
-def down_max(config: Config, instances: int) -> int:
+def compute_down_max(config: Config, instances: int) -> int:
     """Returns how many of `instances` may be out of service at a time; 0 if all must stay."""
     if config.name == f"{PREFIX}OneAtATime":
         return 1
-    spare = _spare(config.minimum_healthy_hosts, instances)
+    spare = _count_spare(config.minimum_healthy_hosts, instances)
     return max(1, spare) if config.name in BUILT_IN else spare
 
 
-def _spare(healthy_min: MinimumHealthyHosts | None, instances: int) -> int:
+def _count_spare(healthy_min: MinimumHealthyHosts | None, instances: int) -> int:
     if healthy_min is None:
         return instances
     value = healthy_min.value or 0
@@ -114,7 +114,7 @@ def _spare(healthy_min: MinimumHealthyHosts | None, instances: int) -> int:
     return max(0, instances - value)
 
 
-def effective_settings(group: Group, spec: DeploymentSpec) -> Settings:
+def resolve_settings(group: Group, spec: DeploymentSpec) -> Settings:
     """Returns the settings of a deployment group. The options of the deployment `spec` override them."""
     options = msgspec.json.decode(spec.options or "{}", type=_Options)
     targets = options.target_instances
@@ -138,7 +138,7 @@ def is_blue_green(settings: Settings, spec: DeploymentSpec) -> bool:
     return settings.style.is_blue_green and not spec.only
 
 
-def outline(settings: Settings, spec: DeploymentSpec, config: Config) -> Plan:
+def build_outline(settings: Settings, spec: DeploymentSpec, config: Config) -> Plan:
     """Returns a plan that has the load balancer, alarms and rollback settings, but no phases yet.
 
     Raises PlanError if the deployment controls traffic and the group does not have exactly one load balancer.
@@ -162,19 +162,21 @@ def outline(settings: Settings, spec: DeploymentSpec, config: Config) -> Plan:
     )
 
 
-def in_place(plan: Plan, settings: Settings, spec: DeploymentSpec, config: Config, zones: Mapping[str, str]) -> Plan:
+def add_in_place_phases(
+    plan: Plan, settings: Settings, spec: DeploymentSpec, config: Config, zones: Mapping[str, str]
+) -> Plan:
     """Adds the phases of an in-place deployment to `plan`. `zones` has the zone of each instance of the group.
 
     Raises PlanError if the configuration lets no instance go out of service.
     """
     repair = model.is_repair(spec)
     instances = [instance for instance in zones if not spec.only or instance in spec.only]
-    spare = down_max(config, len(zones))
+    spare = compute_down_max(config, len(zones))
     single_phase = Phase(
         instances=instances,
         events=[*model.BLOCK, *model.INSTALL, *model.ALLOW] if plan.balancer else [*model.INSTALL],
         down_max=len(instances) if spec.creator == model.JOIN else max(spare, repair),
-        failures_max=len(instances) if repair else _failures_max(settings, spare, len(instances)),
+        failures_max=len(instances) if repair else _compute_failures_max(settings, spare, len(instances)),
         up_min=int(spare < len(zones)),
     )
     phases = (
@@ -192,7 +194,7 @@ def in_place(plan: Plan, settings: Settings, spec: DeploymentSpec, config: Confi
     return replace(plan, phases=phases, down_max=single_phase.down_max)
 
 
-def _failures_max(settings: Settings, spare: int, instances: int) -> int:
+def _compute_failures_max(settings: Settings, spare: int, instances: int) -> int:
     return 0 if settings.extras.stop_on_failure else min(spare, instances - 1)
 
 
@@ -207,14 +209,14 @@ def _split_by_zone(single_phase: Phase, zonal: ZonalConfig, zones: Mapping[str, 
         phase = replace(
             single_phase,
             instances=[instance for instance in single_phase.instances if zones[instance] == zone],
-            down_max=min(single_phase.down_max, _spare(zonal.minimum_healthy_hosts_per_zone, size)),
+            down_max=min(single_phase.down_max, _count_spare(zonal.minimum_healthy_hosts_per_zone, size)),
             wait_ms=1000 * wait_s,
         )
         phases.append(phase)
     return [*phases[:-1], replace(phases[-1], wait_ms=0)]
 
 
-def blue_green(
+def add_blue_green_phases(
     plan: Plan, settings: Settings, config: Config, blue: Sequence[str], green: Sequence[str], selection: Selection
 ) -> Plan:
     """Adds the phases of a blue/green deployment to `plan`. `blue` lists the old instances, `green` the new ones.
@@ -224,7 +226,8 @@ def blue_green(
     extras = settings.extras
     ready, termination = settings.blue_green.ready, settings.blue_green.termination
     green_phase = Phase(
-        instances=list(green), failures_max=_failures_max(settings, down_max(config, len(green)), len(green))
+        instances=list(green),
+        failures_max=_compute_failures_max(settings, compute_down_max(config, len(green)), len(green)),
     )
     install = replace(green_phase, events=[*model.INSTALL])
     if ready.action_on_timeout == "STOP_DEPLOYMENT":
@@ -233,7 +236,7 @@ def blue_green(
     steps = [
         Phase(
             failures_max=green_phase.failures_max,
-            weights=weights(percent, blue, green),
+            weights=compute_weights(percent, blue, green),
             wait_ms=int(extras.step_s * 1000),
         )
         for percent in (extras.traffic_steps if blue else ())
@@ -257,11 +260,11 @@ def blue_green(
         after_success=Retirement(
             instances=list(blue), terminate=terminate, selection=msgspec.json.encode(selection).decode()
         ),
-        after_failure=Retirement(instances=list(green), terminate=starts_instances(settings)),
+        after_failure=Retirement(instances=list(green), terminate=must_start_instances(settings)),
     )
 
 
-def starts_instances(settings: Settings) -> bool:
+def must_start_instances(settings: Settings) -> bool:
     """Returns whether a blue/green deployment must launch its replacement instances itself.
 
     If not, the request that creates the deployment names existing instances.
@@ -270,7 +273,7 @@ def starts_instances(settings: Settings) -> bool:
     return copies_fleet and settings.replacements == Selection()
 
 
-def weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
+def compute_weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
     """Returns a load balancer weight for each instance. The `green` ones together get about `percent` % of traffic."""
     old, new = (100 - percent) / len(blue), percent / len(green)
     scale = _WEIGHT_MAX / max(old, new)

@@ -38,16 +38,16 @@ def ensure_credential(data_dir: Path, instance: str, fleet: str = "", address: s
     return credentials.create(data_dir, kind=KIND, name=instance, attributes=attributes)
 
 
-def local_credential(data_dir: Path, instance: str) -> Path:
+def ensure_local_credential(data_dir: Path, instance: str) -> Path:
     """Creates a credential for `instance`, a deployment target on this machine, unless one exists.
 
     Returns the path of the token file. A new instance joins the fleet (group of instances) named `production`.
     """
     fleet = "" if credentials.find(data_dir, kind=KIND, name=instance) else FLEET
-    return ensure_credential(data_dir, instance, fleet, loopback_address(data_dir, instance))
+    return ensure_credential(data_dir, instance, fleet, assign_loopback_address(data_dir, instance))
 
 
-def loopback_address(data_dir: Path, instance: str) -> str:
+def assign_loopback_address(data_dir: Path, instance: str) -> str:
     """Returns a separate address in 127.0.0.0/8 for a local instance, so that all instances can use the same port."""
     first, second, third = hashlib.sha256(f"{data_dir.resolve()}/{instance}".encode()).digest()[:3]
     return f"127.{1 + first % 254}.{second}.{1 + third % 254}"

@@ -119,12 +119,12 @@ class _Decision:
                 self._announce(paused=event.signal == "pause")
             case ("switch", model.READY) | ("finish", model.BAKING):
                 self._announce(paused=False)
-                self._next_phase()
+                self._advance_phase()
 
     def on_reported(self, event: DeploymentStepReported) -> None:
         instance, step = event.instance, event.step
         target = self.running.targets.get(instance) if self._is_running(event.deployment_id) else None
-        if target is None or event.command_id != self.running.command_id(instance):
+        if target is None or event.command_id != self.running.get_command_id(instance):
             return  # late, repeated, or from another instance
         expected = self.running.current_phase.events[target.position]
         due_ms = self.now_ms + self.limits.agent_timeout_ms
@@ -142,7 +142,7 @@ class _Decision:
             self._emit_target_changed(instance, step=step)
         else:
             self._emit_target_changed(instance, step=step)
-            if target.position + 1 < target.first + len(self._events_from(target.first)):
+            if target.position + 1 < target.first + len(self._list_events_from(target.first)):
                 next_target = Target(first=target.first, position=target.position + 1, due_ms=due_ms, limit_ms=due_ms)
                 self._put(instance, next_target)
             else:
@@ -238,7 +238,7 @@ class _Decision:
         elif phase.wait_ms:
             self._announce(status=phase.wait_status, wait_until_ms=self.now_ms + phase.wait_ms)
         else:
-            self._next_phase()
+            self._advance_phase()
         return True
 
     def _start_next(self) -> bool:
@@ -274,7 +274,7 @@ class _Decision:
         elif deployment.status == model.READY:
             self._abort(model.STOPPED, "TIMEOUT", "nobody switched the traffic in time", rollback=False)
         else:
-            self._next_phase()
+            self._advance_phase()
         return True
 
     def _start(self, plan: Plan) -> None:
@@ -297,7 +297,7 @@ class _Decision:
             self._emit_target_changed(instance, label=plan.labels.get(instance, ""), planned=events)
         self._enter_phase(0)
 
-    def _next_phase(self) -> None:
+    def _advance_phase(self) -> None:
         deployment = self.running
         if deployment.phase + 1 < len(self.plan.phases):
             self._announce(status=model.IN_PROGRESS)
@@ -320,14 +320,14 @@ class _Decision:
             for instance, weight in self.running.current_phase.weights.items()
         )
 
-    def _events_from(self, first: int) -> tuple[str, ...]:
+    def _list_events_from(self, first: int) -> tuple[str, ...]:
         """Returns the lifecycle events of one command to an instance. They start at index `first` of the phase."""
         rest = self.running.current_phase.events[first:]
         return tuple(itertools.takewhile(lambda name: name not in model.TRAFFIC, rest)) or tuple(rest[:1])
 
     def _send_command(self, instance: str, first: int) -> None:
         """Tells `instance` to run the phase's lifecycle events from index `first`. If none remain, ends its phase."""
-        phase, spec, events = self.running.current_phase, self.running.spec, self._events_from(first)
+        phase, spec, events = self.running.current_phase, self.running.spec, self._list_events_from(first)
         if not events:
             self._put(instance, None)
             has_later_phase = any(
@@ -338,7 +338,7 @@ class _Decision:
         limit_ms = self.now_ms + self.limits.step_ms_max
         due_ms = limit_ms if events[0] in model.TRAFFIC else self.now_ms + self.limits.agent_timeout_ms
         self._put(instance, Target(first=first, position=first, due_ms=due_ms, limit_ms=limit_ms))
-        command_id = self.running.command_id(instance)
+        command_id = self.running.get_command_id(instance)
         if events[0] not in model.TRAFFIC:
             old = model.OLD_SCRIPTS if spec.ignore_application_stop_failures else ()
             ignored = events if phase.ignore_agent_failures else old
@@ -363,7 +363,7 @@ class _Decision:
         first = self.running.targets[instance].first
         if self.running.current_phase.ignore_agent_failures and step.lifecycle_event not in model.TRAFFIC:
             self._emit_target_changed(instance, step=step)
-            self._send_command(instance, first + len(self._events_from(first)))
+            self._send_command(instance, first + len(self._list_events_from(first)))
         else:
             self._fail_target(instance, f"{step.lifecycle_event} failed: {step.message}".rstrip(": "), step)
 
@@ -527,7 +527,7 @@ class _Decision:
         )
         self.effects.append(replace(event, **fields))
 
-    def result(self) -> tuple[Group, list[Effect]]:
+    def build_result(self) -> tuple[Group, list[Effect]]:
         """Returns the group's new state and the actions to take, including publishing changes and setting a timer."""
         for deployment in self._changed.values():
             self.effects += deployment.events(self.group.id, self.now_ms)
@@ -563,7 +563,7 @@ def decide(group: Group, event: GroupEvent, now_ms: int, limits: Limits) -> tupl
         case GroupMembershipChanged():
             decision.on_membership_changed(event)
     decision.advance()
-    return decision.result()
+    return decision.build_result()
 
 
 def fail_deployment(group: Group, now_ms: int, limits: Limits, reason: str) -> tuple[Group, list[Effect]]:
@@ -571,4 +571,4 @@ def fail_deployment(group: Group, now_ms: int, limits: Limits, reason: str) -> t
     decision = _Decision(group, now_ms, limits)
     decision.fail_without_commands(reason)
     decision.advance()
-    return decision.result()
+    return decision.build_result()

@@ -62,7 +62,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         Route(path="/deploy/agents/{instance}/commands", endpoint=agents.commands, allow=("agent",)),
         Route(
             path="/deploy/agents/{instance}/reports",
-            endpoint=agents.reports,
+            endpoint=agents.publish_reports,
             methods=("POST",),
             allow=("agent",),
             body_bytes_max=messages.BODY_BYTES_MAX,
@@ -109,7 +109,7 @@ class _Agents:
         await publisher.Publisher(self._bus, source=_SOURCE, clock=self._process.clock).publish(event)
         self._last_seen_s[agent.name] = now_s
 
-    async def reports(self, request: Request) -> Response:
+    async def publish_reports(self, request: Request) -> Response:
         """Publishes an agent's reports. A repeated report is harmless."""
         instance = _authorize_instance(request).name
         try:
@@ -128,7 +128,7 @@ class _Agents:
 
     async def artifact(self, request: Request) -> Response:
         """Streams an artifact to an instance that has a command to install it, or to an operator."""
-        digest, principal = request.path_params["digest"], _principal(request)
+        digest, principal = request.path_params["digest"], _get_principal(request)
         if principal.kind == "agent" and not await self.command_queue.may_download(principal.name, digest):
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
         store = self._process.objects
@@ -173,14 +173,14 @@ def _to_event(report: messages.Report, instance: str) -> DeploymentStepReported:
     )
 
 
-def _principal(request: Request) -> Principal:
+def _get_principal(request: Request) -> Principal:
     principal: Principal = request.scope["principal"]
     return principal
 
 
 def _authorize_instance(request: Request) -> Principal:
     """Returns the instance whose agent sent the request. Raises Problem if the URL names another instance."""
-    instance, principal = request.path_params["instance"], _principal(request)
+    instance, principal = request.path_params["instance"], _get_principal(request)
     if principal.name != instance:
         raise Problem(403, f"the credential belongs to {principal.name!r}, not to instance {instance!r}")
     return principal
@@ -221,7 +221,7 @@ class AgentCommandQueue:
 
     async def wait(self, instance: str, after: int, wait_s: float) -> list[messages.Envelope]:
         """Returns the instance's unexpired commands after offset `after`. Waits up to `wait_s` seconds for one."""
-        return await self._wait_until(instance, lambda: self._commands_after(instance, after), wait_s)
+        return await self._wait_until(instance, lambda: self._list_commands_after(instance, after), wait_s)
 
     async def may_download(self, instance: str, digest: str) -> bool:
         """Returns whether a command of the last 24 hours tells the instance to install the artifact `digest`."""
@@ -246,7 +246,7 @@ class AgentCommandQueue:
             artifact == digest and at_ms >= since_ms for artifact, at_ms in self._artifacts.get(instance, {}).values()
         )
 
-    def _commands_after(self, instance: str, after: int) -> list[messages.Envelope]:
+    def _list_commands_after(self, instance: str, after: int) -> list[messages.Envelope]:
         now_ms = clocks.now_ms(self._process.clock)
         return [
             messages.Envelope(offset, event.payload, event.signature)

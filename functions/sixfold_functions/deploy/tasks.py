@@ -22,27 +22,29 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
         platform = group.compute_platform
         code = "INVALID_LAMBDA_CONFIGURATION" if platform == "Lambda" else "ECS_UPDATE_ERROR"
         raise PlanError(code, f"the compute platform is {platform}; Sixfold deploys only to servers")
-    group_settings = plan.effective_settings(group, spec)
+    group_settings = plan.resolve_settings(group, spec)
     config = plan.resolve_config(spec.config or group.config_name, deploy_catalog.configs)
     zones = {instance.name: instance.zone for instance in deploy_catalog.select_instances(group)}
     green = _select_replacements(deploy_catalog, group_settings, spec, zones)
-    outline = plan.outline(group_settings, spec, config)
+    outline = plan.build_outline(group_settings, spec, config)
     if outline.balancer and outline.balancer not in deploy_catalog.balancers:
         raise PlanError(
             "ELB_INVALID_INSTANCE",
             f"there is no load balancer {outline.balancer!r}; create it with `sixfold deploy balancer create`",
         )
-    if reason := await alarms.reason_to_stop(ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors):
+    if reason := await alarms.find_reason_to_stop(
+        ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors
+    ):
         raise PlanError("ALARM_ACTIVE", reason)
     artifact = await sources.resolve_artifact(ctx.process, spec)
     if not plan.is_blue_green(group_settings, spec):
-        return artifact, plan.in_place(outline, group_settings, spec, config, zones)
+        return artifact, plan.add_in_place_phases(outline, group_settings, spec, config, zones)
     selection = group_settings.replacements
     if not green:
         original = group_settings.fleets[0].name
         copy, green = await fleet.copy(ctx.process, original, spec.deployment_id, size=len(zones))
         selection = Selection(fleets=(Reference(copy),))
-    return artifact, plan.blue_green(outline, group_settings, config, list(zones), green, selection)
+    return artifact, plan.add_blue_green_phases(outline, group_settings, config, list(zones), green, selection)
 
 
 def _select_replacements(
@@ -54,7 +56,7 @@ def _select_replacements(
     """
     green: list[str] = []
     if plan.is_blue_green(group_settings, spec) and not (
-        plan.starts_instances(group_settings) and group_settings.fleets
+        plan.must_start_instances(group_settings) and group_settings.fleets
     ):
         candidates = deploy_catalog.select_instances(group_settings.replacements)
         green = [instance.name for instance in candidates if instance.name not in zones]

@@ -64,10 +64,10 @@ class GitPermissions:
         """
         for ref in refs or ("",):
             if not await self.is_allowed(principal, action, repository, ref):
-                where = f" for {ref}" if ref else ""
+                ref_clause = f" for {ref}" if ref else ""
                 caller = f"{principal.kind} {principal.name}" if principal else "an anonymous caller"
                 raise ForbiddenError(
-                    f"{caller} is not allowed to do {action} on {arn(repository)}{where}; ask an operator to allow it in an IAM policy"
+                    f"{caller} is not allowed to do {action} on {arn(repository)}{ref_clause}; ask an operator to allow it in an IAM policy"
                 )
 
     async def is_allowed(self, principal: Principal | None, action: str, repository: str, ref: str = "") -> bool:
@@ -87,7 +87,7 @@ class GitPermissions:
         if verdict.allowed or verdict.explicit or ref or action != PUSH:
             return verdict.allowed
         # A pattern matches itself, so trying each pattern of the policies as a ref shows whether any ref is allowed.
-        samples = (_UNNAMED_REF, *iam.condition_values(directory, session, REFERENCES, now_s))
+        samples = (_UNNAMED_REF, *iam.list_condition_values(directory, session, REFERENCES, now_s))
         return any(permits({**tags, REFERENCES: (sample_ref,)}).allowed for sample_ref in samples)
 
 
@@ -126,7 +126,7 @@ class GitPasswords:
     def __init__(self, clock: clocks.Clock) -> None:
         self._clock = clock
 
-    async def principal(self, user: str, password: str, scope: Scope, signer: Signer) -> Principal | None:
+    async def authenticate(self, user: str, password: str, scope: Scope, signer: Signer) -> Principal | None:
         """Verifies a CodeCommit git password, which is a signature of the repository's path made with an access key.
 
         Returns the owner of the access key, or None if the password is not valid.

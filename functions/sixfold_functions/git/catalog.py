@@ -77,17 +77,17 @@ class Catalog(Entries):
 
     kinds = (*_KEYED_BY_REPOSITORY, TEMPLATES, PULL_REQUESTS, PULL_REQUEST_EVENTS, COUNTERS, COMMENTS)
 
-    def repository(self, repository_id: str) -> RepositorySettings:
+    def get_repository(self, repository_id: str) -> RepositorySettings:
         """Returns the settings of a repository."""
         return self[REPOSITORIES].get(repository_id) or RepositorySettings()
 
-    def templates(self, repository_id: str) -> list[RuleTemplate]:
+    def list_templates(self, repository_id: str) -> list[RuleTemplate]:
         """Returns the approval rule templates that are associated with a repository."""
         association, templates = self[TEMPLATE_ASSOCIATIONS].get(repository_id), self[TEMPLATES]
         template_ids = association.template_ids if association else ()
         return [templates[template_id] for template_id in template_ids if template_id in templates]
 
-    def deletions(self, repository_id: str) -> list[Change]:
+    def build_deletions(self, repository_id: str) -> list[Change]:
         """Returns the changes that remove all entries of a deleted repository."""
 
         def delete_owned(kind: Kind[_Owned]) -> list[Change]:
@@ -113,7 +113,7 @@ async def read_tag_keys(process: Process, repository: str, *, age_s_max: float =
     """Returns a repository's AWS resource tags as IAM condition keys; empty if the repository does not exist."""
     catalog = await STORE.read(process, age_s_max=age_s_max)
     try:
-        tags = catalog.repository(GitRepositories(process.data_dir).get_id(repository)).tags
+        tags = catalog.get_repository(GitRepositories(process.data_dir).get_id(repository)).tags
     except GitError:
         return {}
     return {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}

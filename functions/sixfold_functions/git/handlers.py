@@ -22,7 +22,7 @@ async def fire(push: GitPushed, ctx: Context) -> None:
         repository_id = (await ctx.resource(client.open_repositories)).get_id(push.repository)
     except (client.RepositoryNotFoundError, client.RepositoryNameError):
         return
-    settings, bus = (await catalog.STORE.read(ctx.process)).repository(repository_id), ctx.process.require_bus()
+    settings, bus = (await catalog.STORE.read(ctx.process)).get_repository(repository_id), ctx.process.require_bus()
     for trigger in settings.triggers:
         if triggers.is_fired(trigger, push):
             outcome = await triggers.deliver(

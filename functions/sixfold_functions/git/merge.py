@@ -119,11 +119,11 @@ class Merge:
         self._moved_aside = [path for path in stages if path.rpartition("~")[2] in tips]
         for path in self._moved_aside:
             del self.conflicts[path]
-            self.conflicts[path.rpartition("~")[0]] = self.sides_at(path.rpartition("~")[0])
+            self.conflicts[path.rpartition("~")[0]] = self.get_sides_at(path.rpartition("~")[0])
         self._is_resolvable = code == 0 or bool(stages)
         return tree
 
-    def sides_at(self, path: str) -> Conflict:
+    def get_sides_at(self, path: str) -> Conflict:
         """Returns the entries at `path` in the merge base, the destination and the source, even without a conflict."""
         commits = (self._objects.commit(self.base), self.destination, self.source)
         return Conflict(path, *(commit and self._objects.entry(commit.tree, path) for commit in commits))
@@ -168,7 +168,7 @@ class Merge:
         texts = {}
         for side, entry in conflict.sides.items():
             is_file = entry is not None and entry.mode in (FILE, EXECUTABLE)
-            texts[side] = (entry and is_file and self._objects.blob(entry.oid, TEXT_BYTES_MAX)) or b""
+            texts[side] = (entry and is_file and self._objects.read_blob(entry.oid, TEXT_BYTES_MAX)) or b""
             if object_database.is_binary(texts[side]) or (side != "base" and not is_file):
                 return None
         return texts

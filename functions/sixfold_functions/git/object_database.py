@@ -201,14 +201,14 @@ class ObjectDatabase:
         raw_object = self._read(oid, bytes_max) if OID.fullmatch(oid) else None
         return raw_object[2] if raw_object and raw_object[1] == kind else None
 
-    def blob(self, oid: str, bytes_max: int) -> bytes | None:
+    def read_blob(self, oid: str, bytes_max: int) -> bytes | None:
         """Returns the content of the blob with the id `oid`; None if there is no such blob.
 
         Raises TooLargeError if it is larger than `bytes_max`.
         """
         return self._read_content(oid, "blob", bytes_max)
 
-    def tree(self, oid: str) -> dict[str, TreeEntry]:
+    def read_tree(self, oid: str) -> dict[str, TreeEntry]:
         """Returns the entries of the Git tree with the object id `oid`, by name. An empty id gives an empty dict."""
         content = self._read_content(oid, "tree") if oid else b""
         if content is None:
@@ -222,7 +222,7 @@ class ObjectDatabase:
         """Returns the entry at a path in a tree, or None. The empty path is the tree itself."""
         entry: TreeEntry | None = TreeEntry(DIRECTORY, tree)
         for name in path.split("/") if path else ():
-            entry = self.tree(entry.oid).get(name) if entry and entry.mode == DIRECTORY else None
+            entry = self.read_tree(entry.oid).get(name) if entry and entry.mode == DIRECTORY else None
         return entry
 
     def commit(self, oid: str) -> Commit | None:
@@ -342,7 +342,7 @@ class TreeEditor:
     def __init__(self, objects: ObjectDatabase, tree: str) -> None:
         """Starts from the git tree with the id `tree`. An empty id means a tree without files."""
         self._objects = objects
-        self._root: _Directory = dict(objects.tree(tree))
+        self._root: _Directory = dict(objects.read_tree(tree))
 
     def _walk(self, path: str) -> tuple[list[_Directory], list[str]]:
         """Returns the existing directories on `path`, starting with the root, and the parts of `path`."""
@@ -352,7 +352,7 @@ class TreeEditor:
         for name in names[:-1]:
             inner = directories[-1].get(name)
             if isinstance(inner, TreeEntry) and inner.mode == DIRECTORY:
-                inner = directories[-1][name] = dict(self._objects.tree(inner.oid))
+                inner = directories[-1][name] = dict(self._objects.read_tree(inner.oid))
             if not isinstance(inner, dict):
                 break
             directories.append(inner)

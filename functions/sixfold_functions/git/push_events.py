@@ -36,7 +36,7 @@ class Deletion(msgspec.Struct, frozen=True):
     """Records who is about to delete a ref. This cannot be in the reflog, which git deletes together with the ref."""
 
     old: str
-    who: str
+    pusher: str
     options: tuple[str, ...]
 
 
@@ -116,7 +116,7 @@ class PushEventPublisher:
         published = _load(path)
         now_ms = clocks.now_ms(self._clock)
         if refs is None:
-            refs = self._repositories.refs(name).keys() | published.refs.keys()
+            refs = self._repositories.list_refs(name).keys() | published.refs.keys()
         refs = {*refs, *published.deletions}  # a failed attempt may have deleted refs without publishing that
         names = sorted(ref for ref in refs if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
         values = read_refs(path, names)
@@ -139,18 +139,18 @@ class PushEventPublisher:
             ref=update.ref,
             old=update.old,
             new=update.new,
-            pusher=update.who,
+            pusher=update.pusher,
             pushed_at_ms=update.at_ms,
             options=list(update.options),
         )
-        identifier = reflog.event_id(repository_id, update)
+        identifier = reflog.derive_event_id(repository_id, update)
         return publisher.create_record(event, source=f"/git/{name}", clock=self._clock, event_id=identifier)
 
 
 def _with_deleter(update: reflog.RefUpdate, deletion: Deletion | None) -> reflog.RefUpdate:
     if deletion is None or (update.old, update.new) != (deletion.old, reflog.NO_COMMIT):
         return update
-    return msgspec.structs.replace(update, who=deletion.who, options=deletion.options)
+    return msgspec.structs.replace(update, pusher=deletion.pusher, options=deletion.options)
 
 
 def _read_log(path: Path, position: reflog.PublishedPosition) -> tuple[int, str | None, list[reflog.ReflogLine]]:

@@ -31,7 +31,7 @@ class PublishedPosition(msgspec.Struct, frozen=True):
     """Value of the ref after the last published update."""
     log_bytes: int = 0
     """Number of bytes of the ref's reflog that are published."""
-    moves: int = 0
+    update_count: int = 0
     """Number of published updates. It distinguishes the event ids of identical updates."""
     log_id: int = 0
     """Checksum of the reflog's first line; 0 if unknown. It tells a reflog that lost lines from a new one."""
@@ -42,7 +42,7 @@ class ReflogLine(msgspec.Struct, frozen=True):
 
     old: str
     new: str
-    who: str
+    pusher: str
     at_ms: int
     end: int
     """Offset of the end of this line in the file."""
@@ -55,7 +55,7 @@ class RefUpdate(msgspec.Struct, frozen=True):
     ref: str
     old: str
     new: str
-    who: str
+    pusher: str
     at_ms: int
     index: int
     """Index of this update among all updates of the ref, starting at 0."""
@@ -126,7 +126,7 @@ def find_unpublished_updates(
         nonlocal position
         if new != position:
             updates.append(
-                RefUpdate(ref, position, new, pusher, at_ms, published_position.moves + len(updates), options)
+                RefUpdate(ref, position, new, pusher, at_ms, published_position.update_count + len(updates), options)
             )
             position = new
 
@@ -142,10 +142,10 @@ def find_unpublished_updates(
         read_bytes = 0  # git deletes the reflog together with the ref
     for line in applied_lines:
         advance(line.old)  # fills a gap: the reflog was deleted with the ref, or lost its end in a power failure
-        advance(line.new, line.who, line.at_ms, line.options)
+        advance(line.new, line.pusher, line.at_ms, line.options)
         read_bytes = line.end
     advance(current)
-    return updates, PublishedPosition(position, read_bytes, published_position.moves + len(updates))
+    return updates, PublishedPosition(position, read_bytes, published_position.update_count + len(updates))
 
 
 def _filter_applied(lines: Sequence[ReflogLine], current: str) -> list[ReflogLine]:
@@ -157,7 +157,7 @@ def _filter_applied(lines: Sequence[ReflogLine], current: str) -> list[ReflogLin
     return [line for index, line in enumerate(lines[: last + 1]) if index == last or lines[index + 1].old == line.new]
 
 
-def event_id(repository_id: str, update: RefUpdate) -> str:
+def derive_event_id(repository_id: str, update: RefUpdate) -> str:
     """Returns the id for the event that reports the ref update `update`. The same update always gets the same id."""
     text = f"git.pushed\0{repository_id}\0{update.ref}\0{update.index}\0{update.old}\0{update.new}"
     return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()

@@ -30,7 +30,7 @@ async def check(
         deny_deletes = await repositories.run(repository, "config", "--bool", "--default=no", "receive.denyDeletes")
         if deny_deletes.strip() == b"true":
             raise RefRejectedError(f"repository '{repository}' was created with --fast-forward-only; keep {ref}")
-    if (await catalog.STORE.read(process)).repository(repositories.get_id(repository)).archived:
+    if (await catalog.STORE.read(process)).get_repository(repositories.get_id(repository)).archived:
         raise RefRejectedError(
             f"repository '{repository}' is archived; an operator can run: sixfold git unarchive {repository}"
         )

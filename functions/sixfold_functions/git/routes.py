@@ -50,7 +50,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     process.resources.provide(open_maintenance, maintenance)
     service = GitService(process, repositories, maintenance)
     ssh = SshListener(process, service, gateway.url)
-    gateway.passwords.extend((GitPasswords(process.clock).principal, LfsTokens(process).principal))
+    gateway.passwords.extend((GitPasswords(process.clock).authenticate, LfsTokens(process).authenticate))
     frame.serve(gateway, CODECOMMIT)
     tasks: list[asyncio.Task[None]] = []
 

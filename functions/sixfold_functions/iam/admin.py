@@ -16,7 +16,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.iam import InstanceProfileAssociated, IssuerRegistered
 from sixfold_functions.iam import api_call, directory
-from sixfold_functions.iam.directory import Directory, Role, profile_arn, read_directory
+from sixfold_functions.iam.directory import Directory, Role, format_profile_arn, read_directory
 from sixfold_functions.iam.topics import topics
 
 # The operator writes directly to `iam.directory`. On the embedded bus, only the owner of the data directory can do that;
@@ -73,7 +73,7 @@ async def associate(process: Process, profile: str, instances: Sequence[str]) ->
             associated_at_ms=clocks.now_ms(process.clock),
         )
         await _publish(
-            process, "AssociateIamInstanceProfile", event, profile_arn(profile_event.name, profile_event.path)
+            process, "AssociateIamInstanceProfile", event, format_profile_arn(profile_event.name, profile_event.path)
         )
 
 
@@ -84,7 +84,7 @@ async def disassociate(process: Process, instances: Sequence[str]) -> None:
         event = directory.instances.get(instance)
         if event is not None:
             deletion = replace(event, associated_at_ms=clocks.now_ms(process.clock), deleted=True)
-            await _publish(process, "DisassociateIamInstanceProfile", deletion, profile_arn(event.profile))
+            await _publish(process, "DisassociateIamInstanceProfile", deletion, format_profile_arn(event.profile))
 
 
 async def _publish(process: Process, action: str, event: InstanceProfileAssociated, resource: str) -> None:

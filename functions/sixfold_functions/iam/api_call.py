@@ -27,7 +27,7 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import authorization, topics
-from sixfold_functions.iam.authorization import permits, session_arn
+from sixfold_functions.iam.authorization import format_session_arn, permits
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
@@ -110,7 +110,7 @@ class CallRecorder:
             IamCallRecorded(
                 call_id=call.request_id,
                 action=call.operation,
-                principal=authorization.session_arn(session),
+                principal=authorization.format_session_arn(session),
                 resource=resource[:TEXT_CHARS_MAX],
                 access_key_id=issued.access_key_id if issued is not None else "",
                 session_name=issued.name if issued is not None else "",
@@ -291,8 +291,8 @@ class ApiCall:
                 return
         raise AwsError(
             "AccessDeniedException",
-            f"User: {session_arn(self.session)} is not authorized to perform: {action} on resource: "
-            f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.rejection(action)}",
+            f"User: {format_session_arn(self.session)} is not authorized to perform: {action} on resource: "
+            f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.format_rejection(action)}",
         )
 
     async def directory(self, age_s_max: float = 0.0) -> Directory:

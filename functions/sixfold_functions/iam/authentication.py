@@ -33,7 +33,7 @@ async def get_session_keys(process: Process) -> sessions.SessionKeys:
     """
     try:
         vault = await process.resources.get(open_vault)
-        return sessions.SessionKeys(*vault.session_keys())
+        return sessions.SessionKeys(*vault.get_session_keys())
     except RootKeyError as error:
         raise AwsError("ServiceUnavailable", "The key service cannot open its root key") from error
 

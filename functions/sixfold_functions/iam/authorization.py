@@ -22,8 +22,8 @@ from sixfold_functions.iam.directory import (
     NamedPolicy,
     Role,
     User,
-    role_arn,
-    user_arn,
+    format_role_arn,
+    format_user_arn,
 )
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys, document
@@ -38,7 +38,7 @@ _TYPES = {
 _ROOT_VERDICT = document.Verdict(True, "the account's root")
 
 
-def user_id(session: sessions.Session) -> str:
+def format_user_id(session: sessions.Session) -> str:
     """Returns the caller's unique id as AWS defines it (`UserId` in GetCallerIdentity)."""
     if session.kind == sessions.ROOT:
         return ACCOUNT
@@ -49,26 +49,26 @@ def user_id(session: sessions.Session) -> str:
     return f"{session.principal_id or f'AROA{session.role}'}:{session.name}"
 
 
-def session_arn(session: sessions.Session) -> str:
+def format_session_arn(session: sessions.Session) -> str:
     """Returns the caller's ARN as AWS defines it (`Arn` in GetCallerIdentity)."""
     if session.kind == sessions.ROOT:
         return ROOT_ARN
     if session.kind == sessions.USER:
-        return user_arn(session.name, session.path)
+        return format_user_arn(session.name, session.path)
     if session.kind == sessions.FEDERATED:
         return f"arn:aws:sts::{ACCOUNT}:federated-user/{session.name}"
     return f"arn:aws:sts::{ACCOUNT}:assumed-role/{session.role}/{session.name}"
 
 
-def principal_arn(session: sessions.Session) -> str:
+def format_principal_arn(session: sessions.Session) -> str:
     """Returns the ARN of the role or user behind a session."""
-    return role_arn(session.role, session.path) if session.kind == sessions.ROLE else session_arn(session)
+    return format_role_arn(session.role, session.path) if session.kind == sessions.ROLE else format_session_arn(session)
 
 
-def arns(session: sessions.Session) -> tuple[str, ...]:
+def list_arns(session: sessions.Session) -> tuple[str, ...]:
     """Returns all ARNs by which policies and grants can refer to the caller."""
-    user = (user_arn(session.user, session.path),) if session.user else ()
-    return tuple(dict.fromkeys((session_arn(session), principal_arn(session), *user)))
+    user = (format_user_arn(session.user, session.path),) if session.user else ()
+    return tuple(dict.fromkeys((format_session_arn(session), format_principal_arn(session), *user)))
 
 
 def find_entity(directory: Directory, session: sessions.Session) -> Role | User | None:
@@ -116,7 +116,7 @@ def permits(
             denied=True,
             source="session policy",
         )
-    session_context = principal_context(directory, session, now_s)
+    session_context = build_principal_context(directory, session, now_s)
     request_context = {**session_context, **context} if is_simulation else {**context, **session_context}
     request = document.Request(action, resource, request_context)
     verdict = (
@@ -178,7 +178,7 @@ def collect_policies(directory: Directory, session: sessions.Session) -> Policie
     return Policies(directory.get_policies(entity), directory.get_boundary(entity), session_policies)
 
 
-def condition_values(directory: Directory, session: sessions.Session, key: str, now_s: float) -> list[str]:
+def list_condition_values(directory: Directory, session: sessions.Session, key: str, now_s: float) -> list[str]:
     """Returns all values that the session's policies list for the condition key `key`.
 
     Policy variables in these values are replaced.
@@ -187,7 +187,7 @@ def condition_values(directory: Directory, session: sessions.Session, key: str, 
         identity_policies, boundary, session_policies = collect_policies(directory, session)
     except (InvalidEntryError, document.MalformedPolicyError):
         return []
-    context = condition_keys.lower_case_keys(principal_context(directory, session, now_s))
+    context = condition_keys.fold_keys(build_principal_context(directory, session, now_s))
     statements = (
         statement
         for named_policy in (*identity_policies, *session_policies, *([boundary] if boundary else []))
@@ -209,15 +209,19 @@ def _is_root_federation(session: sessions.Session) -> bool:
     return session.kind == sessions.FEDERATED and not session.user
 
 
-def principal_context(directory: Directory, session: sessions.Session, now_s: float) -> dict[str, tuple[str, ...]]:
+def build_principal_context(
+    directory: Directory, session: sessions.Session, now_s: float
+) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys that describe the caller and the call."""
-    context = {f"{condition_keys.TAG}{name}": values for name, values in principal_tags(directory, session).items()}
+    context = {
+        f"{condition_keys.TAG}{name}": values for name, values in merge_principal_tags(directory, session).items()
+    }
     context |= call_condition_keys(now_s, session.source_ip, session.region, by_tls=session.by_tls)
-    context["aws:PrincipalArn"] = (principal_arn(session),)
+    context["aws:PrincipalArn"] = (format_principal_arn(session),)
     context["aws:PrincipalAccount"] = context["aws:ResourceAccount"] = (ACCOUNT,)
     context["aws:PrincipalIsAWSService"] = context["aws:ViaAWSService"] = ("false",)
     context["aws:PrincipalType"] = (_TYPES.get(session.kind, session.kind),)
-    context["aws:userid"] = (user_id(session),)
+    context["aws:userid"] = (format_user_id(session),)
     if session.kind == sessions.USER:
         context["aws:username"] = (session.name,)
     if session.temporary:
@@ -229,7 +233,7 @@ def principal_context(directory: Directory, session: sessions.Session, now_s: fl
     return context
 
 
-def principal_tags(directory: Directory, session: sessions.Session) -> dict[str, tuple[str, ...]]:
+def merge_principal_tags(directory: Directory, session: sessions.Session) -> dict[str, tuple[str, ...]]:
     """Returns the tags of the role or user, overridden by those of the session.
 
     Tag names are case-insensitive.

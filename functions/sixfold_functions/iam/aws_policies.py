@@ -33,16 +33,16 @@ def find(arn: str) -> AwsPolicy | None:
     The file is read for each new ARN, because all policies together take 10 MB of memory.
     """
     version_and_document = _read().get(arn.removeprefix(PREFIX)) if arn.startswith(PREFIX) else None
-    return None if version_and_document is None else _policy(arn.removeprefix(PREFIX), *version_and_document)
+    return None if version_and_document is None else _build_policy(arn.removeprefix(PREFIX), *version_and_document)
 
 
 @functools.cache
 def list_all() -> Mapping[str, AwsPolicy]:
     """Returns all AWS managed policies by ARN, without their documents."""
-    return {f"{PREFIX}{name}": _policy(name, version, "") for name, (version, _) in _read().items()}
+    return {f"{PREFIX}{name}": _build_policy(name, version, "") for name, (version, _) in _read().items()}
 
 
-def _policy(path_and_name: str, version: str, document: str) -> AwsPolicy:
+def _build_policy(path_and_name: str, version: str, document: str) -> AwsPolicy:
     path, _, name = path_and_name.rpartition("/")
     return AwsPolicy(name, f"{path}/", version, document)
 

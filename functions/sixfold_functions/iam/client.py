@@ -24,19 +24,25 @@ from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, register_issuer
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
-from sixfold_functions.iam.api.ssh_keys import active_ssh_key_id, find_ssh_key_session, has_ssh_keys
+from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller_session
 from sixfold_functions.iam.authentication import get_session_keys
-from sixfold_functions.iam.authorization import arns, condition_values, permits, principal_context, session_arn
+from sixfold_functions.iam.authorization import (
+    build_principal_context,
+    format_session_arn,
+    list_arns,
+    list_condition_values,
+    permits,
+)
 from sixfold_functions.iam.directory import (
     FRESH_S,
     Directory,
     DirectoryView,
     InvalidEntryError,
     Role,
+    format_role_arn,
     open_directory,
     read_directory,
-    role_arn,
 )
 from sixfold_functions.iam.explain import Explanation, build_session, explain
 from sixfold_functions.iam.sts import assume_role as assuming
@@ -47,9 +53,9 @@ from sixfold_functions.iam.sts.sessions import (
     Credentials,
     Session,
     SessionKeys,
-    access_key_id,
     check_time,
     derive_secret,
+    generate_access_key_id,
     mint,
     open_token,
 )
@@ -74,34 +80,34 @@ __all__ = [
     "Session",
     "SessionKeys",
     "StsError",
-    "access_key_id",
-    "active_ssh_key_id",
-    "arns",
     "associate_profile",
     "assume_role",
+    "build_principal_context",
     "build_session",
     "check_time",
-    "condition_values",
+    "create_pipeline_session",
     "derive_secret",
     "disassociate_profile",
     "explain",
+    "fetch_operator_credentials",
+    "find_active_ssh_key_id",
     "find_ssh_key_session",
+    "format_role_arn",
+    "format_session_arn",
+    "generate_access_key_id",
     "get_caller_session",
     "has_profile",
     "has_ssh_keys",
     "instance_profiles",
     "issue_for_pipeline",
+    "list_arns",
+    "list_condition_values",
     "mint",
     "open_directory",
     "open_token",
-    "operator_credentials",
     "permits",
-    "principal_context",
     "read_directory",
     "register_issuer",
-    "role_arn",
-    "session_arn",
-    "session_for_pipeline",
     "trusts_service",
 ]
 
@@ -125,7 +131,7 @@ async def assume_role(
         data={
             "Action": "AssumeRoleWithWebIdentity",
             "Version": "2011-06-15",
-            "RoleArn": role if role.startswith("arn:") else role_arn(role),
+            "RoleArn": role if role.startswith("arn:") else format_role_arn(role),
             "RoleSessionName": session_name,
             "WebIdentityToken": token,
             "DurationSeconds": str(duration_s),
@@ -133,26 +139,28 @@ async def assume_role(
     )
     text = response.text[:RESPONSE_CHARS_MAX]
     if response.status_code != 200:
-        raise StsError(_element(text, "Code") or f"HTTP {response.status_code}", _element(text, "Message"))
-    expires = datetime.datetime.fromisoformat(_element(text, "Expiration"))
+        raise StsError(
+            _extract_element(text, "Code") or f"HTTP {response.status_code}", _extract_element(text, "Message")
+        )
+    expires = datetime.datetime.fromisoformat(_extract_element(text, "Expiration"))
     return Credentials(
-        access_key_id=_element(text, "AccessKeyId"),
-        secret_access_key=_element(text, "SecretAccessKey"),
-        session_token=_element(text, "SessionToken"),
+        access_key_id=_extract_element(text, "AccessKeyId"),
+        secret_access_key=_extract_element(text, "SecretAccessKey"),
+        session_token=_extract_element(text, "SessionToken"),
         expires_at_s=int(expires.timestamp()),
     )
 
 
-def session_for_pipeline(directory: Directory, role: str, pipeline: str, now_s: float, *, ref: str = "") -> Session:
+def create_pipeline_session(directory: Directory, role: str, pipeline: str, now_s: float, *, ref: str = "") -> Session:
     """Creates a session of `role` for a pipeline, without credentials.
 
     `ref` is the value of the condition key `codecommit:References`. Raises AwsError if the role does not trust the
     pipeline.
     """
     source = f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{pipeline}"
-    caller = assuming.service_caller(trust_policy.PIPELINES, now_s, by_tls=False, source_arn=source, ref=ref)
+    caller = assuming.build_service_caller(trust_policy.PIPELINES, now_s, by_tls=False, source_arn=source, ref=ref)
     existing = directory.roles.get(role)
-    request = assuming.AssumeRoleRequest(existing.arn if existing else role_arn(role), "pipeline")
+    request = assuming.AssumeRoleRequest(existing.arn if existing else format_role_arn(role), "pipeline")
     return assuming.assume(directory, caller, request, "", now_s)
 
 
@@ -161,13 +169,13 @@ async def issue_for_pipeline(process: Process, session: Session, name: str) -> C
 
     `name` becomes the session's name. Raises AwsError.
     """
-    named_session = replace(session, access_key_id=access_key_id(os.urandom), name=name)
+    named_session = replace(session, access_key_id=generate_access_key_id(os.urandom), name=name)
     credentials = mint(await get_session_keys(process), named_session, os.urandom)
     record = IamCallRecorded(
         call_id=str(uuid.uuid4()),
         action="AssumeRole",
         principal=trust_policy.PIPELINES,
-        resource=role_arn(session.role),
+        resource=format_role_arn(session.role),
         session_name=name,
         access_key_id=named_session.access_key_id,
         called_at_ms=round(process.clock.now() * 1000),
@@ -178,7 +186,7 @@ async def issue_for_pipeline(process: Process, session: Session, name: str) -> C
 
 def trusts_service(directory: Directory, arn: str, service: str, source_arn: str, now_s: float) -> bool:
     """Returns whether the role `arn` exists, and `service` may assume it for the resource `source_arn`."""
-    caller = assuming.service_caller(service, now_s, by_tls=False, source_arn=source_arn)
+    caller = assuming.build_service_caller(service, now_s, by_tls=False, source_arn=source_arn)
     try:
         assuming.assume(directory, caller, assuming.AssumeRoleRequest(arn, "service"), "", now_s)
     except AwsError:
@@ -186,7 +194,7 @@ def trusts_service(directory: Directory, arn: str, service: str, source_arn: str
     return True
 
 
-async def operator_credentials(http: httpx.AsyncClient) -> Credentials:
+async def fetch_operator_credentials(http: httpx.AsyncClient) -> Credentials:
     """Requests credentials of the operator. `http` must send the bootstrap credential. Raises StsError."""
     response = await http.post("/identity/operator-session")
     if response.status_code != 200:
@@ -200,6 +208,6 @@ async def operator_credentials(http: httpx.AsyncClient) -> Credentials:
     )
 
 
-def _element(xml: str, name: str) -> str:
+def _extract_element(xml: str, name: str) -> str:
     match = re.search(rf"<{name}>([^<]*)</{name}>", xml)
     return html.unescape(match.group(1)) if match else ""

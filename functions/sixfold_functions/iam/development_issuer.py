@@ -28,16 +28,16 @@ class LocalIssuerError(errors.UsageError):
     """The development issuer does not exist or cannot be created."""
 
 
-def issuer_url(name: str) -> str:
+def format_issuer_url(name: str) -> str:
     """Returns the `iss` of the issuer's tokens. The domain `.internal` is reserved for private use."""
     if not _NAME.match(name):
         raise LocalIssuerError(f"issuer name is {name!r}; expected at most 63 lower-case letters, digits and -")
     return f"https://{name}.sixfold.internal"
 
 
-def key_path(data_dir: Path, name: str) -> Path:
+def get_key_path(data_dir: Path, name: str) -> Path:
     """Returns the path of the issuer's key file."""
-    issuer_url(name)
+    format_issuer_url(name)
     return data_dir / "identity" / f"issuer-{name}.json"
 
 
@@ -46,7 +46,7 @@ def create(data_dir: Path, name: str) -> str:
 
     Raises LocalIssuerError or PrivateFileError.
     """
-    path = key_path(data_dir, name)
+    path = get_key_path(data_dir, name)
     if not path.exists():
         key = ECKey.generate_key("P-256", {"kid": secrets.token_hex(8), "use": "sig", "alg": ALGORITHM}, private=True)
         private_files.make_directory(path.parent)
@@ -58,12 +58,12 @@ def create_token(
     data_dir: Path, name: str, *, subject: str, audience: str, claims: Mapping[str, Any], now_s: int, lifetime_s: int
 ) -> str:
     """Creates a signed web identity token. Raises LocalIssuerError."""
-    key = _load(key_path(data_dir, name))
+    key = _load(get_key_path(data_dir, name))
     reserved = sorted(_RESERVED & set(claims))
     if reserved:
         raise LocalIssuerError(f"claim {reserved[0]!r} cannot be set with --claim; use its own option")
     body = {
-        "iss": issuer_url(name),
+        "iss": format_issuer_url(name),
         "sub": subject,
         "aud": audience,
         "iat": now_s,

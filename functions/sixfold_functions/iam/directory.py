@@ -76,7 +76,7 @@ class Role(NamedTuple):
     @property
     def arn(self) -> str:
         """The ARN, including the path."""
-        return role_arn(self.name, self.event.path)
+        return format_role_arn(self.name, self.event.path)
 
     @property
     def unique_id(self) -> str:
@@ -103,7 +103,7 @@ class User(NamedTuple):
     @property
     def arn(self) -> str:
         """The ARN, including the path."""
-        return user_arn(self.name, self.event.path)
+        return format_user_arn(self.name, self.event.path)
 
     @property
     def unique_id(self) -> str:
@@ -125,7 +125,7 @@ class Group(NamedTuple):
     @property
     def arn(self) -> str:
         """The ARN, including the path."""
-        return group_arn(self.name, self.event.path)
+        return format_group_arn(self.name, self.event.path)
 
     @property
     def unique_id(self) -> str:
@@ -144,7 +144,7 @@ class ManagedPolicy(NamedTuple):
         """The ARN, including the path."""
         if self.event.policy_id == AWS_POLICY_ID:
             return f"{aws_policies.PREFIX}{self.event.path}{self.event.name}"
-        return policy_arn(self.event.name, self.event.path)
+        return format_policy_arn(self.event.name, self.event.path)
 
 
 AWS_POLICY_ID = "ANPAAWSMANAGEDPOLICY0"
@@ -159,11 +159,11 @@ def _load_aws_policy(arn: str) -> ManagedPolicy | None:
     """
     aws_policy = aws_policies.find(arn)
     return (
-        None if aws_policy is None else ManagedPolicy(aws_policy_event(aws_policy), document.parse(aws_policy.document))
+        None if aws_policy is None else ManagedPolicy(to_policy_event(aws_policy), document.parse(aws_policy.document))
     )
 
 
-def aws_policy_event(aws_policy: aws_policies.AwsPolicy) -> PolicyChanged:
+def to_policy_event(aws_policy: aws_policies.AwsPolicy) -> PolicyChanged:
     """Returns a policy of AWS in the form in which the account's own managed policies are stored."""
     return PolicyChanged(
         entry="",
@@ -242,7 +242,7 @@ class Directory:
             case GroupChanged():
                 _replace(self.groups, event.name, event, parse_group)
             case PolicyChanged():
-                _replace(self.managed, policy_arn(event.name, event.path), event, parse_managed_policy)
+                _replace(self.managed, format_policy_arn(event.name, event.path), event, parse_managed_policy)
             case AccessKeyChanged():
                 _store(self.keys, event.access_key_id, event)
             case InstanceProfileChanged():
@@ -250,7 +250,7 @@ class Directory:
             case InstanceProfileAssociated():
                 _store(self.instances, event.instance, event)
 
-    def managed_policy(self, arn: str) -> ManagedPolicy | None:
+    def find_managed_policy(self, arn: str) -> ManagedPolicy | None:
         """Returns a managed policy of the account or of AWS, or None."""
         return self.managed.get(arn) or _load_aws_policy(arn)
 
@@ -286,14 +286,14 @@ class Directory:
     def resolve_attached(self, arns: list[str] | tuple[str, ...]) -> Iterator[NamedPolicy]:
         """Yields the managed policy for each ARN in `arns`. Raises InvalidEntryError if a policy does not exist."""
         for arn in arns:
-            managed = self.managed_policy(arn)
+            managed = self.find_managed_policy(arn)
             if managed is None:
                 raise InvalidEntryError(
                     f"the managed policy {arn} does not exist; until it is created or detached, nothing is allowed"
                 )
             yield NamedPolicy(arn, managed.policy)
 
-    def principal_id(self, arn: str) -> str | None:
+    def find_principal_id(self, arn: str) -> str | None:
         """Returns the unique id of the role or user with this ARN; for a session, that of its role.
 
         Returns an empty string for a principal without a unique id (the account, a federated user), and None if the
@@ -316,41 +316,41 @@ class Directory:
         return sorted(user_keys, key=lambda key: (key.created_at_ms, key.access_key_id))
 
 
-def role_arn(name: str, path: str = "/") -> str:
+def format_role_arn(name: str, path: str = "/") -> str:
     """Returns `arn:aws:iam::…:role/NAME`."""
     return f"arn:aws:iam::{ACCOUNT}:role{path}{name}"
 
 
-def user_arn(name: str, path: str = "/") -> str:
+def format_user_arn(name: str, path: str = "/") -> str:
     """Returns `arn:aws:iam::…:user/NAME`."""
     return f"arn:aws:iam::{ACCOUNT}:user{path}{name}"
 
 
-def group_arn(name: str, path: str = "/") -> str:
+def format_group_arn(name: str, path: str = "/") -> str:
     """Returns `arn:aws:iam::…:group/NAME`."""
     return f"arn:aws:iam::{ACCOUNT}:group{path}{name}"
 
 
-def policy_arn(name: str, path: str = "/") -> str:
+def format_policy_arn(name: str, path: str = "/") -> str:
     """Returns `arn:aws:iam::…:policy/NAME`."""
     return f"arn:aws:iam::{ACCOUNT}:policy{path}{name}"
 
 
-def profile_arn(name: str, path: str = "/") -> str:
+def format_profile_arn(name: str, path: str = "/") -> str:
     """Returns `arn:aws:iam::…:instance-profile/NAME`."""
     return f"arn:aws:iam::{ACCOUNT}:instance-profile{path}{name}"
 
 
 def parse_issuer(event: IssuerRegistered) -> oidc.Issuer:
     """Validates the event that registers an OIDC token issuer, and returns the issuer. Raises InvalidEntryError."""
-    if not _URL.match(event.url) or trust_policy.issuer_key(event.url) in _RESERVED:
+    if not _URL.match(event.url) or trust_policy.to_issuer_key(event.url) in _RESERVED:
         raise InvalidEntryError(
             f"issuer {event.url!r}: expected an http or https URL that is identical to the `iss` of its tokens"
         )
     if len(event.audiences) > AUDIENCES_MAX or not all(event.audiences):
         raise InvalidEntryError(f"issuer {event.url}: expected 1 to {AUDIENCES_MAX} audiences, none empty")
     if not event.jwks:
-        if problem := issuer_url_problem(event.url):
+        if problem := find_issuer_url_problem(event.url):
             raise InvalidEntryError(f"issuer {event.url}: {problem}")
         return oidc.Issuer(event.url, tuple(event.audiences), oidc.KeySet(()), fetched=True, once=_is_single_use(event))
     if not event.audiences:
@@ -365,7 +365,7 @@ def _is_single_use(event: IssuerRegistered) -> bool:
     return event.tags.get(SINGLE_USE_TAG) == "true"
 
 
-def issuer_url_problem(url: str) -> str | None:
+def find_issuer_url_problem(url: str) -> str | None:
     """Returns why public keys may not be fetched from the OIDC issuer at `url`, or None if the URL is acceptable."""
     try:
         parts = urlsplit(url)
@@ -378,9 +378,9 @@ def issuer_url_problem(url: str) -> str | None:
     return None
 
 
-def issuer_arn(url: str) -> str:
+def format_issuer_arn(url: str) -> str:
     """Returns `arn:aws:iam::…:oidc-provider/HOST/PATH`."""
-    return f"arn:aws:iam::{ACCOUNT}:oidc-provider/{trust_policy.issuer_key(url)}"
+    return f"arn:aws:iam::{ACCOUNT}:oidc-provider/{trust_policy.to_issuer_key(url)}"
 
 
 def parse_role(event: RoleDefined) -> Role:
@@ -448,7 +448,7 @@ class DirectoryView:
         self.directory = Directory()
         self.on_ssh_key: list[Callable[[], None]] = []
         """Called when this process reads the state of a user who has an SSH key."""
-        self._follower = process.topic_view("iam.directory", self._apply)
+        self._follower = process.create_topic_view("iam.directory", self._apply)
 
     def _apply(self, event: object) -> None:
         self.directory.apply(event)
@@ -456,7 +456,7 @@ class DirectoryView:
             for callback in self.on_ssh_key:
                 callback()
 
-    async def current(self, *, age_s_max: float = 0.0) -> Directory:
+    async def read_current(self, *, age_s_max: float = 0.0) -> Directory:
         """Returns the IAM users, roles and policies. The data is at most `age_s_max` seconds old."""
         await self._follower.catch_up(age_s_max=age_s_max)
         return self.directory
@@ -474,4 +474,4 @@ def open_directory(process: Process) -> DirectoryView:
 async def read_directory(process: Process, *, age_s_max: float = 0.0) -> Directory:
     """Returns the IAM users, roles and policies, at most `age_s_max` seconds old. Raises BusError."""
     directory_view = await process.resources.get(open_directory)
-    return await directory_view.current(age_s_max=age_s_max)
+    return await directory_view.read_current(age_s_max=age_s_max)

@@ -13,7 +13,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
 from sixfold_functions.iam.sts import assume_role, sessions
-from sixfold_functions.iam.sts.assume_role import role_name
+from sixfold_functions.iam.sts.assume_role import parse_role_name
 from sixfold_functions.policy import condition_keys, trust_policy
 from sixfold_functions.policy import explain as policy_explain
 from sixfold_functions.policy.conditions import Context
@@ -87,7 +87,7 @@ def explain(
     role = directory.roles.get(resource.rpartition("/")[2])
     if action == trust_policy.ASSUME and role is not None:
         context = {**condition_keys.from_resource_tags(role.event.tags), **context}
-    request = Request(action, resource, {**authorization.principal_context(directory, session, now_s), **context})
+    request = Request(action, resource, {**authorization.build_principal_context(directory, session, now_s), **context})
     granting = [(f"identity policy {named_policy.label}", named_policy.policy) for named_policy in identity_policies]
     restricting = [
         (
@@ -99,7 +99,7 @@ def explain(
     if boundary is not None:
         restricting.append((f"permissions boundary {boundary.label}", boundary.policy))
     findings = policy_explain.evaluate_statements([*granting, *restricting], request)
-    missing = tuple(policy_explain.missing_keys([*granting, *restricting], request))
+    missing = tuple(policy_explain.find_missing_keys([*granting, *restricting], request))
     verdict = authorization.permits(directory, session, action, resource, context, now_s, is_simulation=True)
     if action != trust_policy.ASSUME:
         return Explanation(
@@ -118,10 +118,10 @@ def _explain_assume_role(
     missing: tuple[str, ...],
 ) -> Explanation:
     overrides = {name: tuple(values) for name, values in context.items()}
-    caller = assume_role.session_caller(directory, session, now_s)
+    caller = assume_role.build_session_caller(directory, session, now_s)
     caller = caller._replace(context={**caller.context, **overrides})
     try:
-        role = directory.roles.get(role_name(resource))
+        role = directory.roles.get(parse_role_name(resource))
     except AwsError as rejection:
         raise InvalidEntryError(rejection.message) from rejection
     if role is None or role.arn != resource:

@@ -58,9 +58,9 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
     gateway.permissions.append(permit)
 
-    async def operator_session(request: Request) -> Response:
+    async def create_operator_session(request: Request) -> Response:
         try:
-            credentials = await sts.operator_session(request.scope["principal"].name)
+            credentials = await sts.create_operator_session(request.scope["principal"].name)
         except AwsError as rejection:
             return JSONResponse({"error": str(rejection)}, status_code=get_status(rejection, load_model("iam")))
         return JSONResponse(
@@ -75,7 +75,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         )
 
     return [
-        Route(path="/identity/operator-session", endpoint=operator_session, methods=("POST",)),
+        Route(path="/identity/operator-session", endpoint=create_operator_session, methods=("POST",)),
         Route(
             path="/identity/instance-credentials",
             endpoint=InstanceCredentialsService(gateway.process).handle,
@@ -133,8 +133,8 @@ class InstanceCredentialsService:
             record = replace(record, resource=role.arn)
             request = assume_role.AssumeRoleRequest(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))
             caller, new_id = (
-                assume_role.service_caller(PASSED_TO, now_s, by_tls=by_tls),
-                sessions.access_key_id(os.urandom),
+                assume_role.build_service_caller(PASSED_TO, now_s, by_tls=by_tls),
+                sessions.generate_access_key_id(os.urandom),
             )
             credentials = sessions.mint(keys, assume_role.assume(directory, caller, request, new_id, now_s), os.urandom)
         except AwsError as rejection:

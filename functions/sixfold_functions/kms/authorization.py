@@ -47,7 +47,7 @@ _KEY_ID = re.compile(r"(mrk-[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{1
 def find(call: Call, key_ref: str) -> KeyLookup:
     """Looks up the KMS key for `key_ref`: a key id, an alias or an ARN. Raises AwsError if its format is invalid."""
     region = call.region
-    prefix = key_store.arn_prefix(region.name)
+    prefix = key_store.format_arn_prefix(region.name)
     if key_ref.startswith("arn:") and not key_ref.startswith(prefix):
         if key_ref.startswith(f"arn:aws:kms:{region.name}:"):  # a key of another account
             raise cross_account_error(call)
@@ -127,7 +127,7 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
         raise AwsError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {lookup.arn} "
-            f"{verdict.rejection(f'kms:{action}')}",
+            f"{verdict.format_rejection(f'kms:{action}')}",
         )
     if lookup.key is None:
         if lookup.alias:
@@ -149,7 +149,7 @@ def authorize_without_key(call: Call, resource: str = "*", extra_context: Contex
         raise AwsError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
-            f"{verdict.rejection(action)}",
+            f"{verdict.format_rejection(action)}",
         )
 
 
@@ -215,7 +215,7 @@ CONTEXT_OPERATIONS = frozenset({"Encrypt", "Decrypt", "ReEncryptFrom", "ReEncryp
 
 def check_state(operation: str, key: KeyChanged) -> None:
     """Raises AwsError if the operation is not allowed in the key's state."""
-    rejection = key_types.get_rejection(operation, key_types.parse_state(key.state), key_store.key_arn(key))
+    rejection = key_types.get_rejection(operation, key_types.parse_state(key.state), key_store.format_key_arn(key))
     if rejection is not None:
         raise AwsError(rejection.code, rejection.message)
 
@@ -225,7 +225,7 @@ def check_usage(operation: str, key: KeyChanged, usage: str) -> None:
     if key.usage != usage:
         raise AwsError(
             "InvalidKeyUsageException",
-            f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {operation}.",
+            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {operation}.",
         )
 
 

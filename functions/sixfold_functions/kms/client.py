@@ -106,16 +106,16 @@ class KeyRequestClient:
                 return False
             return True
 
-        def remaining_s() -> float:
+        def compute_remaining_s() -> float:
             return max(0.0, deadline_s - self._clock.monotonic())
 
         with self._pending.expect(request.request_id, accept=accept) as signed_reply:
             await self._publisher.publish(request)
             replies = (signed_reply, unsigned_error)
             with Wait(f"waiting for the reply of KMS to {request.operation}", needs="functions"):
-                await asyncio.wait(replies, timeout=remaining_s(), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(replies, timeout=compute_remaining_s(), return_when=asyncio.FIRST_COMPLETED)
                 if unsigned_error.done() and not signed_reply.done():
-                    await asyncio.wait([signed_reply], timeout=min(remaining_s(), SIGNED_REPLY_WAIT_S))
+                    await asyncio.wait([signed_reply], timeout=min(compute_remaining_s(), SIGNED_REPLY_WAIT_S))
         for future in replies:
             if future.done():
                 return _raise_for_error(future.result())
@@ -270,7 +270,7 @@ class KmsClient:
     ) -> KeyRequested:
         request = KeyRequested(
             request_id=str(uuid.UUID(bytes=os.urandom(16), version=4)),
-            partition_key=signed_requests.partition_key(operation, self._credentials.access_key_id),
+            partition_key=signed_requests.build_partition_key(operation, self._credentials.access_key_id),
             operation=operation,
             access_key_id=self._credentials.access_key_id,
             session_token=self._credentials.session_token,

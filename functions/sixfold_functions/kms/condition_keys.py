@@ -93,7 +93,7 @@ def _to_text(value: Any) -> str:
     return value.isoformat() if isinstance(value, datetime.datetime) else str(value)
 
 
-def spec_condition_keys(spec: str, usage: str, origin: str, multi_region: str) -> Values:
+def build_spec_condition_keys(spec: str, usage: str, origin: str, multi_region: str) -> Values:
     """Returns the condition keys for the spec, usage, origin and multi-Region property of a key."""
     context: Values = {
         "kms:KeySpec": (spec,),
@@ -104,9 +104,9 @@ def spec_condition_keys(spec: str, usage: str, origin: str, multi_region: str) -
     return context | ({"kms:MultiRegionKeyType": (multi_region,)} if multi_region else {})
 
 
-def key_condition_keys(key: KeyChanged) -> Values:
+def build_key_condition_keys(key: KeyChanged) -> Values:
     """Returns the properties of a KMS key that policy conditions can test: spec, usage, origin and multi-Region."""
-    return spec_condition_keys(key.spec, key.usage, key.origin, key.multi_region)
+    return build_spec_condition_keys(key.spec, key.usage, key.origin, key.multi_region)
 
 
 def build_conditions(call: Call, lookup: KeyLookup) -> dict[str, tuple[str, ...]]:
@@ -120,7 +120,7 @@ def build_conditions(call: Call, lookup: KeyLookup) -> dict[str, tuple[str, ...]
     if lookup.key:
         context["kms:ResourceAliases"] = call.region.list_aliases(lookup.key.key_id)
         context |= {f"{RESOURCE_TAG}{name}": (value,) for name, value in lookup.key.tags.items()}
-        context |= key_condition_keys(lookup.key)
+        context |= build_key_condition_keys(lookup.key)
     if call.operation in TAG_OPERATIONS:
         context |= tag_condition_keys(call)
     return context | request_condition_keys(call.operation, call.parameters)

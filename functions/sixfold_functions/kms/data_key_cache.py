@@ -107,7 +107,7 @@ class DataKeyCache:
         self._in_flight: dict[Hashable, concurrent.futures.Future[None]] = {}
         self._counts = Counts()
 
-    def counts(self) -> Counts:
+    def get_counts(self) -> Counts:
         """Returns a copy of the cache's statistics: hits, misses and dropped keys."""
         with self._lock:
             return dataclasses.replace(self._counts)

@@ -18,7 +18,7 @@ class DecisionCache:
         self._state: object = None
         self._decisions: dict[tuple[Hashable, Hashable], object] = {}
 
-    def for_version(self, state: object) -> DecisionCache:
+    def sync_to_version(self, state: object) -> DecisionCache:
         """Returns this cache, and clears it first if `state` has changed since the last call.
 
         `state` identifies the version of all keys and policies on which the results depend.

@@ -72,13 +72,13 @@ class KeyEngine:
         self._callers: dict[tuple[int, str, str, bool], tuple[identity.Session, Caller]] = {}
         self._vault = vault
         self._directory = directory
-        self._keys = process.topic_view("kms.keys", self.key_store.apply)
+        self._keys = process.create_topic_view("kms.keys", self.key_store.apply)
         self._clock = process.clock
         self._data_dir = process.data_dir
 
     def authenticate(self, request: KeyRequested) -> AuthenticatedSession:
         """Decrypts the session token in a request. Returns the session with its secret key. Raises AwsError."""
-        keys = self._session_keys()
+        keys = self._load_session_keys()
         session = identity.open_token(keys, request.access_key_id, request.session_token)
         session = msgspec.structs.replace(session, region=request.region)
         return AuthenticatedSession(session, identity.derive_secret(keys, session.access_key_id))
@@ -90,7 +90,7 @@ class KeyEngine:
         """
         now_s = int(self._clock.now())
         session = identity.Session(
-            access_key_id=identity.access_key_id(os.urandom),
+            access_key_id=identity.generate_access_key_id(os.urandom),
             kind=identity.ROOT,
             role="",
             name=name,
@@ -101,11 +101,11 @@ class KeyEngine:
 
     def with_secret(self, session: identity.Session) -> AuthenticatedSession:
         """Returns `session` together with its secret access key. Raises AwsError."""
-        return AuthenticatedSession(session, identity.derive_secret(self._session_keys(), session.access_key_id))
+        return AuthenticatedSession(session, identity.derive_secret(self._load_session_keys(), session.access_key_id))
 
     def sign_request(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
         """Returns `request` signed with the credentials of the given session. Raises AwsError."""
-        credentials = identity.mint(self._session_keys(), authenticated.session, os.urandom)
+        credentials = identity.mint(self._load_session_keys(), authenticated.session, os.urandom)
         unsigned = msgspec.structs.replace(
             request,
             access_key_id=credentials.access_key_id,
@@ -114,9 +114,9 @@ class KeyEngine:
         )
         return msgspec.structs.replace(unsigned, signature=signed_requests.sign(authenticated.secret, unsigned))
 
-    def _session_keys(self) -> identity.SessionKeys:
+    def _load_session_keys(self) -> identity.SessionKeys:
         try:
-            return identity.SessionKeys(*self._vault.session_keys())
+            return identity.SessionKeys(*self._vault.get_session_keys())
         except RootKeyError as error:
             raise AwsError("KMSInternalException", "The key service cannot open its root key.") from error
 
@@ -130,7 +130,7 @@ class KeyEngine:
         """Returns the caller that a session represents, with its current permissions."""
         session = authenticated.session
         return Caller(
-            arn=identity.session_arn(session),
+            arn=identity.format_session_arn(session),
             kind=KINDS.get(session.kind, "AssumedRole"),
             role=session.role,
             issuer=session.issuer,
@@ -140,8 +140,10 @@ class KeyEngine:
             permits=lambda action, resource, context: identity.permits(
                 self._directory.directory, session, action, resource, context, self._clock.now()
             ),
-            get_conditions=lambda: identity.principal_context(self._directory.directory, session, self._clock.now()),
-            names=identity.arns(session),
+            get_conditions=lambda: identity.build_principal_context(
+                self._directory.directory, session, self._clock.now()
+            ),
+            names=identity.list_arns(session),
             unique_id=session.principal_id,
             access_key_id=session.access_key_id,
         )
@@ -201,7 +203,9 @@ class KeyEngine:
 
         def decide(run_blocking: RunBlocking) -> Outcome:
             return table.run(
-                Call(operation, parameters, self.key_store.region(region), caller, self._build_context(run_blocking))
+                Call(
+                    operation, parameters, self.key_store.get_region(region), caller, self._build_context(run_blocking)
+                )
             )
 
         return await self._run_with_latest_data(decide)
@@ -238,7 +242,7 @@ class KeyEngine:
 
     def _build_context(self, run_blocking: RunBlocking) -> OperationContext:
         try:
-            domain = self._vault.domain()
+            domain = self._vault.get_domain_keys()
         except RootKeyError as error:
             raise AwsError("KMSInternalException", "The key service cannot open its root key.") from error
         return OperationContext(
@@ -249,8 +253,8 @@ class KeyEngine:
             loader=asymmetric.PrivateKeyCache(loaded=domain.private_keys),
             generate=lambda spec: _generate_private_key(spec, run_blocking),
             validate_private_key=lambda private: run_blocking(lambda: asymmetric.validate_private_key(private)),
-            identify=self._directory.directory.principal_id,
-            decision_cache=self._decision_cache.for_version(
+            identify=self._directory.directory.find_principal_id,
+            decision_cache=self._decision_cache.sync_to_version(
                 (self._directory.directory.changes, self.key_store.changes)
             ),
         )
@@ -263,13 +267,15 @@ class KeyEngine:
         """
         await self.catch_up(0.0)
         self._vault.invalidate()
-        await epochs.advance_rotation(self._data_dir, self.key_store, self._vault.domain(), clocks.now_ms(self._clock))
+        await epochs.advance_rotation(
+            self._data_dir, self.key_store, self._vault.get_domain_keys(), clocks.now_ms(self._clock)
+        )
         self._vault.invalidate()
-        return len(epochs.find_stale_keys(self.key_store.iter_keys(), self._vault.domain()))
+        return len(epochs.find_stale_keys(self.key_store.iter_keys(), self._vault.get_domain_keys()))
 
     async def catch_up(self, age_s_max: float) -> None:
         """Reads the latest changes of keys and policies, unless the last read was at most `age_s_max` seconds ago."""
-        await self._directory.current(age_s_max=age_s_max)
+        await self._directory.read_current(age_s_max=age_s_max)
         await self._keys.catch_up(age_s_max=age_s_max)
 
     async def close(self) -> None:
@@ -283,8 +289,8 @@ def check_partition(request: KeyRequested, key: bytes | None, partition: int) ->
     Without this check, a request could be replayed in another partition: each partition remembers only the ids of its
     own requests.
     """
-    partition_key = signed_requests.partition_key(request.operation, request.access_key_id)
-    expected = partitioner.partition_for(partition_key.encode(), REQUEST_PARTITIONS)
+    partition_key = signed_requests.build_partition_key(request.operation, request.access_key_id)
+    expected = partitioner.select_partition(partition_key.encode(), REQUEST_PARTITIONS)
     if request.partition_key != partition_key or key != partition_key.encode() or partition != expected:
         raise AwsError(
             "ValidationException",

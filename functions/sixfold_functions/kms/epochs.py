@@ -102,7 +102,7 @@ class RotationState(NamedTuple):
     """Whether other zones have copies of the key set."""
 
 
-def next_rotation_step(
+def compute_next_rotation_step(
     root: file_format.KeySet, clear: PlaintextHeader, state: RotationState, new_key: bytes
 ) -> tuple[file_format.KeySet, PlaintextHeader]:
     """Takes the next step in replacing the domain key, which encrypts stored key material, if a step is due.
@@ -136,8 +136,10 @@ async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, 
         # If another process has started an epoch in the meantime, `state` is outdated.
         if root.epoch != domain.epoch or replication.is_copy(data_dir):
             return root, clear
-        due = next_rotation_step(root, clear, state._replace(shared=bool(replication.other_zones(data_dir))), new_key)
-        if due != (root, clear) and (behind := replication.zones_behind(data_dir, root, now_ms - GRACE_MS)):
+        due = compute_next_rotation_step(
+            root, clear, state._replace(shared=bool(replication.list_other_zones(data_dir))), new_key
+        )
+        if due != (root, clear) and (behind := replication.list_zones_behind(data_dir, root, now_ms - GRACE_MS)):
             structlog.get_logger().warning(
                 "the destruction of deleted keys waits for zones", action="kms.epoch.waits", zones=behind
             )
@@ -167,7 +169,7 @@ def rotate_root(
     """
     new_root = root
     if len(root.epochs) == 1 and not replication.is_copy(data_dir):
-        new_root = (file_format.add_pending_key if replication.other_zones(data_dir) else file_format.start_epoch)(
+        new_root = (file_format.add_pending_key if replication.list_other_zones(data_dir) else file_format.start_epoch)(
             root, entropy
         )
     since_ms = clear.epoch_since_ms if new_root.epoch == root.epoch else now_ms

@@ -16,7 +16,7 @@ from sixfold.bus.base import BusError
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
-from sixfold_functions.iam.client import Credentials, StsError, assume_role, operator_credentials
+from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
 from sixfold_functions.kms import data_key_cache
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
 
@@ -134,7 +134,7 @@ class RoleKeys:
                 token = _read_token(self._settings.token_file)
                 return await assume_role(http, role=self._settings.role, token=token, duration_s=SESSION_S)
             http.auth = OperatorSignature(process.data_dir, process.clock)
-            return await operator_credentials(http)
+            return await fetch_operator_credentials(http)
 
 
 def open_keys(process: Process) -> RoleKeys:

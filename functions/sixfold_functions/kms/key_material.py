@@ -33,12 +33,12 @@ def _unwrap(unwrap: Callable[[DomainKeys, KeyChanged, str], T], call: Call, key:
     if key.root_id != domain.root_id:
         raise AwsError(
             "KMSInternalException",
-            f"{key_store.key_arn(key)} is encrypted with root key {key.root_id}, but the current root key is "
+            f"{key_store.format_key_arn(key)} is encrypted with root key {key.root_id}, but the current root key is "
             f"{domain.root_id}; restore the root key",
         )
     try:
         return unwrap(domain, key, version or key.current_version)
     except (ciphertext.InvalidBlobError, KeyError) as error:
         raise AwsError(
-            "KMSInternalException", f"the stored material of {key_store.key_arn(key)} is damaged or was modified"
+            "KMSInternalException", f"the stored material of {key_store.format_key_arn(key)} is damaged or was modified"
         ) from error

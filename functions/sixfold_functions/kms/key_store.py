@@ -48,14 +48,14 @@ class KeyLookup(NamedTuple):
     """The alias that the caller used; empty for a key id."""
 
 
-def arn_prefix(region: str) -> str:
+def format_arn_prefix(region: str) -> str:
     """Returns the common prefix of the ARNs of a region's keys and aliases."""
     return f"arn:aws:kms:{region}:{ACCOUNT}:"
 
 
-def key_arn(key: KeyChanged) -> str:
+def format_key_arn(key: KeyChanged) -> str:
     """Returns the ARN of a key."""
-    return f"{arn_prefix(key.region)}key/{key.key_id}"
+    return f"{format_arn_prefix(key.region)}key/{key.key_id}"
 
 
 def record_key(region: str, name: str) -> str:
@@ -98,7 +98,7 @@ class Region:
                 before = self.keys.get(event.key_id, event).versions
                 lost = [parse_epoch(before[version]) for version in before.keys() - event.versions.keys()]
                 if event.origin == EXTERNAL:  # compaction may have removed the record from before the loss
-                    lost += [version_metadata(event, version).lost_epoch for version in event.version_metadata]
+                    lost += [get_version_metadata(event, version).lost_epoch for version in event.version_metadata]
                 self.lost_epoch = max([self.lost_epoch, *lost])
                 self.keys[event.key_id] = event
                 self.by_version.update(dict.fromkeys(event.versions, event.key_id))
@@ -121,15 +121,15 @@ class Region:
 
     def find(self, key_ref: str) -> KeyLookup:
         """Looks up a KMS key of this region. `key_ref` is a key id, an alias or an ARN."""
-        prefix = arn_prefix(self.name)
+        prefix = format_arn_prefix(self.name)
         local = key_ref.removeprefix(prefix)
         if local.startswith("alias/"):
             alias = self.aliases.get(local)
-            key = self.keys.get(alias.key_id) if alias else aws_key(self.name, AWS_ALIASES.get(local, ""))
-            return KeyLookup(key, key_arn(key) if key else prefix + local, local)
+            key = self.keys.get(alias.key_id) if alias else find_aws_key(self.name, AWS_ALIASES.get(local, ""))
+            return KeyLookup(key, format_key_arn(key) if key else prefix + local, local)
         key_id = local.removeprefix("key/") if local != key_ref else local
-        key = self.keys.get(key_id) or aws_key(self.name, key_id)
-        return KeyLookup(key, key_arn(key) if key else f"{prefix}key/{local.removeprefix('key/')}", "")
+        key = self.keys.get(key_id) or find_aws_key(self.name, key_id)
+        return KeyLookup(key, format_key_arn(key) if key else f"{prefix}key/{local.removeprefix('key/')}", "")
 
     def find_by_version(self, version_id: bytes) -> KeyChanged | None:
         """Returns the KMS key that has the key material version `version_id`, or None."""
@@ -176,7 +176,7 @@ _AWS_POLICY = json.dumps(
 )
 
 
-def aws_key(region: str, key_id: str) -> KeyChanged | None:
+def find_aws_key(region: str, key_id: str) -> KeyChanged | None:
     """Returns the key of an AWS service, or None if there is none with this id."""
     if key_id not in AWS_KEYS:
         return None
@@ -193,7 +193,7 @@ def aws_key(region: str, key_id: str) -> KeyChanged | None:
     )
 
 
-def aws_aliases(region: str) -> list[AliasChanged]:
+def list_aws_aliases(region: str) -> list[AliasChanged]:
     """Returns the aliases of the keys of AWS services."""
     return [
         AliasChanged(entry="", alias=alias, key_id=key_id, changed_at_ms=0, created_at_ms=0, region=region)
@@ -210,7 +210,7 @@ class KeyStore:
         invalid."""
         self._regions: dict[str, Region] = {}
 
-    def region(self, region: str) -> Region:
+    def get_region(self, region: str) -> Region:
         """Returns the keys, aliases and grants of a region; an empty Region if it has none."""
         return self._regions.get(region) or Region(region)
 
@@ -228,7 +228,7 @@ class KeyStore:
             store.apply(event)
         return store
 
-    def regions(self) -> list[Region]:
+    def list_regions(self) -> list[Region]:
         """Returns the regions that have or had keys."""
         return list(self._regions.values())
 
@@ -250,14 +250,14 @@ class KeyStore:
         """
         return max((region.lost_epoch for region in self._regions.values()), default=0)
 
-    def root_ids(self) -> set[str]:
+    def list_root_ids(self) -> set[str]:
         """Returns the ids of the root keys with which key material is encrypted."""
         return {key.root_id for region in self._regions.values() for key in region.keys.values()}
 
 
 def wrap(domain: DomainKeys, key_id: str, version: str, material: bytes, entropy: Callable[[int], bytes]) -> bytes:
     """Encrypts key material with the newest domain key in `domain`, so that it can be stored in a topic."""
-    return wrap_bytes(domain, material, _context(key_id, version), entropy)
+    return wrap_bytes(domain, material, _build_context(key_id, version), entropy)
 
 
 def wrap_bytes(
@@ -276,7 +276,7 @@ def unwrap(domain: DomainKeys, key: KeyChanged, version: str) -> bytes:
 
     Raises ciphertext.InvalidBlobError if the material belongs to another key, or if its domain key was destroyed.
     """
-    return unwrap_bytes(domain, key.versions[version], _context(key.key_id, version))
+    return unwrap_bytes(domain, key.versions[version], _build_context(key.key_id, version))
 
 
 def unwrap_bytes(domain: DomainKeys, wrapped: bytes, context: Mapping[str, str]) -> bytes:
@@ -320,7 +320,7 @@ def with_versions(key: KeyChanged, versions: dict[str, bytes]) -> KeyChanged:
     return msgspec.structs.replace(key, versions=versions)
 
 
-def _context(key_id: str, version: str) -> dict[str, str]:
+def _build_context(key_id: str, version: str) -> dict[str, str]:
     return {"sixfold:key": key_id, "sixfold:version": version}
 
 
@@ -350,7 +350,7 @@ class MaterialInfo(msgspec.Struct, frozen=True):
     """Newest epoch of any imported material that the key lost while this version was current; 0 if there is none."""
 
 
-def version_metadata(key: KeyChanged, version: str) -> MaterialInfo:
+def get_version_metadata(key: KeyChanged, version: str) -> MaterialInfo:
     """Returns the metadata of one version of a key's material, such as its creation time."""
     return msgspec.json.decode(key.version_metadata[version], type=MaterialInfo)
 
@@ -369,15 +369,15 @@ def compute_material_id(secret: bytes, key_id: str, material: bytes) -> str:
     return hmac.digest(secret, _LABEL + key_id.encode() + b"\0" + material, "sha256")[:16].hex()
 
 
-def pending_version(key: KeyChanged) -> str:
+def find_pending_version(key: KeyChanged) -> str:
     """Returns the version of imported key material that waits for the next rotation of `key`, or an empty string."""
-    return next((version for version in key.version_metadata if version_metadata(key, version).waits), "")
+    return next((version for version in key.version_metadata if get_version_metadata(key, version).waits), "")
 
 
 def has_all_versions(key: KeyChanged) -> bool:
     """Returns whether a KMS key still has every version of key material that it has ever used."""
     return bool(key.versions) and all(
-        version in key.versions or version_metadata(key, version).waits for version in key.version_metadata
+        version in key.versions or get_version_metadata(key, version).waits for version in key.version_metadata
     )
 
 
@@ -387,10 +387,10 @@ def without_version(key: KeyChanged, version: str) -> KeyChanged:
     If the key cannot work without that material, its state becomes PendingImport.
     """
     updated = replace(key, versions={name: wrapped for name, wrapped in key.versions.items() if name != version})
-    current = version_metadata(key, key.current_version)
+    current = get_version_metadata(key, key.current_version)
     lost_epoch = max(current.lost_epoch, parse_epoch(key.versions[version]))
     updated = with_version_metadata(updated, key.current_version, replace(current, lost_epoch=lost_epoch))
-    if version_metadata(key, version).waits:
+    if get_version_metadata(key, version).waits:
         if key.multi_region == "REPLICA":  # its primary key still waits for the material
             return updated
         remaining_metadata = {name: text for name, text in updated.version_metadata.items() if name != version}
@@ -405,12 +405,12 @@ def without_expired_material(key: KeyChanged, now_ms: int) -> KeyChanged:
     if key.origin != EXTERNAL:
         return key
     for version in key.versions:
-        if 0 < version_metadata(key, version).ends_ms <= now_ms:
+        if 0 < get_version_metadata(key, version).ends_ms <= now_ms:
             key = without_version(key, version)
     return key
 
 
-def next_expiry_ms(key: KeyChanged) -> int:
+def find_next_expiry_ms(key: KeyChanged) -> int:
     """Returns the earliest time at which imported material of `key` expires, in Unix milliseconds; 0 for never."""
-    ends = (version_metadata(key, version).ends_ms for version in key.versions)
+    ends = (get_version_metadata(key, version).ends_ms for version in key.versions)
     return min((ends_ms for ends_ms in ends if ends_ms), default=0)

@@ -29,15 +29,15 @@ def propagate(store: KeyStore, changes: Sequence[Change]) -> list[Change]:
 
     def get_key(region: str, key_id: str) -> KeyChanged | None:
         changed = by_entry.get(key_store.record_key(region, f"key/{key_id}"))
-        return changed if isinstance(changed, KeyChanged) else store.region(region).keys.get(key_id)
+        return changed if isinstance(changed, KeyChanged) else store.get_region(region).keys.get(key_id)
 
-    for change in _key_changes(by_entry):
-        deleted = store.region(change.region).keys.get(change.key_id) if change.state == key_store.DELETED else None
+    for change in _filter_key_changes(by_entry):
+        deleted = store.get_region(change.region).keys.get(change.key_id) if change.state == key_store.DELETED else None
         if deleted is not None and deleted.multi_region == REPLICA:
             primary = get_key(deleted.primary_region, deleted.key_id)
             if primary is not None and primary.state != key_store.DELETED:
                 by_entry[primary.entry] = _without_replica(primary, deleted.region, change.deletion_at_ms)
-    for primary in _key_changes(by_entry):
+    for primary in _filter_key_changes(by_entry):
         for region in primary.replica_regions if primary.multi_region == PRIMARY else ():
             replica = get_key(region, primary.key_id)
             if replica is not None and replica.state != key_store.DELETED:
@@ -47,7 +47,7 @@ def propagate(store: KeyStore, changes: Sequence[Change]) -> list[Change]:
     return list(by_entry.values())
 
 
-def _key_changes(changes: Mapping[str, Change]) -> list[KeyChanged]:
+def _filter_key_changes(changes: Mapping[str, Change]) -> list[KeyChanged]:
     return [change for change in changes.values() if isinstance(change, KeyChanged)]
 
 
@@ -89,10 +89,10 @@ def sync_replica(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
     for version in primary.version_metadata:
         # The owner imports and deletes material, and sets its expiration, in each region separately.
         replica_metadata = (
-            key_store.version_metadata(replica, version) if version in replica.version_metadata else MaterialInfo(0)
+            key_store.get_version_metadata(replica, version) if version in replica.version_metadata else MaterialInfo(0)
         )
         metadata = replace(
-            key_store.version_metadata(primary, version),
+            key_store.get_version_metadata(primary, version),
             ends_ms=replica_metadata.ends_ms,
             description=replica_metadata.description,
         )
@@ -102,7 +102,7 @@ def sync_replica(replica: KeyChanged, primary: KeyChanged) -> KeyChanged:
     return synced
 
 
-def regions_missing_version(store: KeyStore, primary: KeyChanged, version: str) -> list[str]:
+def list_regions_missing_version(store: KeyStore, primary: KeyChanged, version: str) -> list[str]:
     """Returns the regions in which the replica of the key `primary` still lacks this version of the key material."""
-    replicas = {region: store.region(region).keys.get(primary.key_id) for region in primary.replica_regions}
+    replicas = {region: store.get_region(region).keys.get(primary.key_id) for region in primary.replica_regions}
     return [region for region, key in replicas.items() if key is not None and version not in key.versions]

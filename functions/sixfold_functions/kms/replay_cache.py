@@ -20,11 +20,11 @@ class ReplayCache:
 
     async def has(self, request_id: str) -> bool:
         """Returns whether the request was already handled."""
-        return await self._table.get(_row_key(request_id)) is not None
+        return await self._table.get(_build_row_key(request_id)) is not None
 
     async def add(self, request_id: str, now_ms: int, *, keep_ms: int) -> None:
         """Stores the id of a request. Once a minute, deletes ids that are older than `keep_ms`."""
-        self._table.put(_row_key(request_id), now_ms)
+        self._table.put(_build_row_key(request_id), now_ms)
         if now_ms - await self._table.get(_SWEPT, 0) < SWEEP_MS:
             return
         self._table.put(_SWEPT, now_ms)
@@ -33,5 +33,5 @@ class ReplayCache:
                 self._table.delete(key)
 
 
-def _row_key(request_id: str) -> str:
+def _build_row_key(request_id: str) -> str:
     return _REQUEST_PREFIX + request_id

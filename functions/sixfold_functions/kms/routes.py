@@ -139,7 +139,7 @@ class KeyService:
         caller: Caller | None = None
         try:
             caller = _identify_caller(call, engine)
-            outcome = await engine.perform_read(call.operation, call.parameters, _region(call), caller)
+            outcome = await engine.perform_read(call.operation, call.parameters, _get_region(call), caller)
         except AwsError as rejection:
             await self._record(call, caller, error=(rejection.code, rejection.message))
             raise
@@ -152,7 +152,7 @@ class KeyService:
     async def _perform_change(self, call: Call, engine: KeyEngine) -> Mapping[str, Any]:
         parameters = aws_json.encode_parameters(call.operation, call.parameters)
         try:
-            request = build_request(call.request_id, call.operation, _region(call), parameters)
+            request = build_request(call.request_id, call.operation, _get_region(call), parameters)
             reply = await self._send_request(request, _authenticate(call, engine), engine)
         except KmsError as rejection:
             raise AwsError(rejection.code, rejection.message) from rejection
@@ -196,7 +196,7 @@ class KeyService:
             event_id="",
             request_id=call.request_id,
             time_ms=clocks.now_ms(self._process.clock),
-            region=_region(call),
+            region=_get_region(call),
             source_ip=call.source_ip,
             user_agent=call.user_agent,
         )
@@ -228,7 +228,7 @@ def build_request(
     )
 
 
-def _region(call: Call) -> str:
+def _get_region(call: Call) -> str:
     return call.region or key_store.REGION
 
 
@@ -267,7 +267,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     service = KeyService(gateway.process)
     gateway.on_stop.append(service.close)
     gateway.aws.append(service.service())
-    if not zones.is_multi_zone() or zones.home_url():
+    if not zones.is_multi_zone() or zones.get_home_url():
         return []
     from sixfold_functions.root_key import sync  # it imports an HTTP client
 

@@ -39,7 +39,7 @@ async def perform(
     if not signed_requests.is_mutating(request.operation):
         return await engine.perform(request, parameters, caller)
     recent = UncommittedChanges(ctx.table(STATE))
-    outcome = await engine.perform(request, parameters, caller, await recent.changes())
+    outcome = await engine.perform(request, parameters, caller, await recent.list_changes())
     await recent.add(outcome.changes, clocks.now_ms(ctx.clock))
     return outcome
 

@@ -140,7 +140,7 @@ def is_mutating(operation: str) -> bool:
     return operation == MAINTENANCE or (operation in OPERATIONS and OPERATIONS[operation].changes)
 
 
-def partition_key(operation: str, access_key_id: str) -> str:
+def build_partition_key(operation: str, access_key_id: str) -> str:
     """Returns the record key of a request, which determines its partition."""
     return ADMIN_PARTITION_KEY if is_mutating(operation) else access_key_id
 
@@ -166,19 +166,19 @@ def check_fresh(request: KeyRequested, now_ms: int) -> None:
 def perform(request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, service: OperationContext) -> Outcome:
     """Performs an authenticated request. Raises AwsError."""
     check_request(request)
-    region = service.key_store.region(request.region)
+    region = service.key_store.get_region(request.region)
     call = Call(request.operation, parameters, region, caller, service)
     if request.operation == MAINTENANCE:
         if caller.kind != "Root":
             raise AwsError("AccessDeniedException", f"{request.operation} can only be called by the system")
-        return Outcome(changes=_maintenance_changes(call))
+        return Outcome(changes=_plan_maintenance_changes(call))
     outcome = table.run(call)
     if outcome.changes:
         outcome = replace(outcome, changes=multi_region.propagate(service.key_store, outcome.changes))
     return outcome
 
 
-def _maintenance_changes(call: Call) -> list[Change]:
+def _plan_maintenance_changes(call: Call) -> list[Change]:
     """Returns the changes to KMS keys that are due: rotations, expirations, deletions and re-encryptions.
 
     There is at most one change per key.
@@ -186,7 +186,7 @@ def _maintenance_changes(call: Call) -> list[Change]:
     service = call.service
     due = [
         change
-        for region in service.key_store.regions()
+        for region in service.key_store.list_regions()
         for change in lifecycle.find_due_changes(call._replace(region=region))
     ]
     changes = {change.entry: change for change in multi_region.propagate(service.key_store, due)}

@@ -29,7 +29,7 @@ class UncommittedChanges:
     def __init__(self, table: Table) -> None:
         self._table = table
 
-    async def changes(self) -> list[Change]:
+    async def list_changes(self) -> list[Change]:
         """Returns the recent changes of keys, aliases and grants, which may not be in the topic `kms.keys` yet."""
         rows = [row for name, row in await self._table.items() if name.startswith(_CHANGE_PREFIX)]
         return [msgspec.convert(data, _TYPES[kind]) for kind, _, data in rows]

@@ -92,7 +92,7 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
     )
 
 
-async def statuses(process: Process) -> list[DatabaseStatus]:
+async def list_statuses(process: Process) -> list[DatabaseStatus]:
     """Returns the state of all databases, sorted by name."""
     definitions = await topics.load_definitions(process.require_bus(), process.registry)
     return list(await asyncio.gather(*(status(process, database) for database in definitions.values())))

@@ -206,5 +206,7 @@ class Endpoint:
 def _reject(client: _ProxySocket, message: str) -> None:
     if not client.transport.is_closing():
         # Before the greeting, an error packet has no SQL state.
-        client.transport.write(protocol.frame(struct.pack("<BH", protocol.ERR, ER_CON_COUNT) + message.encode(), 0))
+        client.transport.write(
+            protocol.build_packet(struct.pack("<BH", protocol.ERR, ER_CON_COUNT) + message.encode(), 0)
+        )
         client.transport.close()

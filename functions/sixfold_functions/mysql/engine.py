@@ -24,7 +24,7 @@ from sixfold import platform
 from sixfold.files import private_files
 from sixfold_functions import debian
 from sixfold_functions.mysql.errors import EngineError, PositionError, ProtocolError, SqlError
-from sixfold_functions.mysql.keys import Keys, memory_file
+from sixfold_functions.mysql.keys import Keys, open_memory_file
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
 
@@ -78,12 +78,12 @@ def _check_complete(programs: debian.Programs) -> None:
     _find_plugin_directory(programs)
 
 
-def _base_directory(programs: debian.Programs) -> Path:
+def _find_base_directory(programs: debian.Programs) -> Path:
     return Path(programs.path("mariadbd")).resolve().parents[1]
 
 
 def _find_plugin_directory(programs: debian.Programs) -> Path:
-    base = _base_directory(programs)
+    base = _find_base_directory(programs)
     for pattern in ("lib*/plugin", "lib*/m*/plugin"):
         for plugin in sorted(base.glob(f"{pattern}/file_key_management.so")):
             return plugin.parent
@@ -145,7 +145,7 @@ class Engine:
     def is_usable(self) -> bool:
         """Whether the data directory exists and can be trusted. A crash of the machine may damage unsynced files."""
         return self.data.is_dir() and (
-            not self._running_marker.exists() or self._running_marker.read_bytes() == platform.boot_id()
+            not self._running_marker.exists() or self._running_marker.read_bytes() == platform.read_boot_id()
         )
 
     @property
@@ -167,7 +167,7 @@ class Engine:
         if self.data.exists():
             shutil.rmtree(self.discarded, ignore_errors=True)
             self.data.rename(self.discarded)
-        private_files.replace(self._running_marker, platform.boot_id())  # the new files are not synced
+        private_files.replace(self._running_marker, platform.read_boot_id())  # the new files are not synced
         draft.rename(self.data)
 
     async def install(self, data: Path) -> None:
@@ -177,8 +177,8 @@ class Engine:
         with (
             _open_directory(data) as data_descriptor,
             _open_directory(self._temporary) as temporary_descriptor,
-            self._options(
-                platform.descriptor_path(data_descriptor), platform.descriptor_path(temporary_descriptor)
+            self._prepare_options(
+                platform.get_descriptor_path(data_descriptor), platform.get_descriptor_path(temporary_descriptor)
             ) as (options, key_file),
         ):
             script = (self.programs.path("mariadb-install-db"), *options, "--skip-test-db", "--skip-name-resolve")
@@ -197,29 +197,29 @@ class Engine:
         With `host`, the server listens there on a free port, and its certificate also covers `names`. Without `host`,
         it listens only on its Unix socket.
         """
-        private_files.replace(self._running_marker, platform.boot_id())
+        private_files.replace(self._running_marker, platform.read_boot_id())
         private_files.make_directory(self._temporary)
         user = f"'{OPERATOR}'@'localhost'"
         init_sql = (
             "SET sql_log_bin=0, enforce_storage_engine=NULL;\n"
-            f"CREATE OR REPLACE USER {user} IDENTIFIED BY '{self._keys.password(OPERATOR)}';\n"
+            f"CREATE OR REPLACE USER {user} IDENTIFIED BY '{self._keys.derive_password(OPERATOR)}';\n"
             f"GRANT ALL ON *.* TO {user} WITH GRANT OPTION;\n"
         )
         with (
-            self._options(self.data, self._temporary) as (common, key_file),
-            memory_file(init_sql.encode()) as init_file,
-            memory_file(self._keys.server_pem([host, *names] if host else [])) as pem,
+            self._prepare_options(self.data, self._temporary) as (common, key_file),
+            open_memory_file(init_sql.encode()) as init_file,
+            open_memory_file(self._keys.issue_server_pem([host, *names] if host else [])) as pem,
         ):
             network = ["--skip-networking"]
             if host:
                 with listen(host) as probe:
                     self.port = probe.getsockname()[1]
                 network = [f"--bind-address={host}", f"--port={self.port}"]
-                network += [f"--ssl-{part}={platform.descriptor_path(pem)}" for part in ("cert", "key")]
+                network += [f"--ssl-{part}={platform.get_descriptor_path(pem)}" for part in ("cert", "key")]
                 network += [] if all(map(is_loopback, (host, *names))) else ["--require-secure-transport"]
             # A server skips events with its own id, also those that its crash recovery has just removed.
             server_id = 2 + secrets.randbelow(1 << 31)
-            server_options = (f"--server-id={server_id}", f"--init-file={platform.descriptor_path(init_file)}")
+            server_options = (f"--server-id={server_id}", f"--init-file={platform.get_descriptor_path(init_file)}")
             files = (f"--socket={SOCKET}", "--pid-file=mariadb.pid")
             command = (self.programs.path("mariadbd"), *common, *OPTIONS, *network, *server_options, *files, *options)
             await self._spawn(command, [key_file, init_file, pem])
@@ -232,14 +232,14 @@ class Engine:
             await self._clock.sleep(POLL_S)
 
     @contextlib.contextmanager
-    def _options(self, data: Path, temporary: Path) -> Iterator[tuple[list[str], int]]:
-        with memory_file(f"1;{self._keys.derive('files').hex()}\n".encode()) as key_file:
+    def _prepare_options(self, data: Path, temporary: Path) -> Iterator[tuple[list[str], int]]:
+        with open_memory_file(f"1;{self._keys.derive('files').hex()}\n".encode()) as key_file:
             paths = {
-                "basedir": _base_directory(self.programs),
+                "basedir": _find_base_directory(self.programs),
                 "plugin-dir": _find_plugin_directory(self.programs),
                 "datadir": data,
                 "tmpdir": temporary,
-                "file-key-management-filename": platform.descriptor_path(key_file),
+                "file-key-management-filename": platform.get_descriptor_path(key_file),
             }
             user = ["--user=" + pwd.getpwuid(0).pw_name] if os.geteuid() == 0 else []  # it rejects root otherwise
             yield ["--no-defaults", *(f"--{name}={path}" for name, path in paths.items()), *user, *_COMMON], key_file
@@ -262,7 +262,7 @@ class Engine:
                 env=self.programs.environment,
                 pass_fds=descriptors,
                 start_new_session=True,
-                preexec_fn=platform.parent_death_hook(signal.SIGKILL),  # it must end with the recorder
+                preexec_fn=platform.build_parent_death_hook(signal.SIGKILL),  # it must end with the recorder
             )
 
     def _first_error(self) -> str:
@@ -277,7 +277,7 @@ class Engine:
 
     async def connect(self) -> protocol.Connection:
         """Opens a connection to the MariaDB server as the user `sixfold`, who has all privileges."""
-        return await protocol.connect(self.socket, OPERATOR, self._keys.password(OPERATOR))
+        return await protocol.connect(self.socket, OPERATOR, self._keys.derive_password(OPERATOR))
 
     async def wait(self) -> None:
         """Waits until the MariaDB process exits, and then raises EngineError with its exit code."""
@@ -311,7 +311,7 @@ class Engine:
 
     # -- roles ----------------------------------------------------------------------------------------------------
 
-    async def gtid(self) -> Gtid:
+    async def read_gtid(self) -> Gtid:
         """Returns the GTID of the server's last transaction, whether the server replicated it or executed it itself."""
         positions = await self.admin.values("SELECT @@gtid_slave_pos, @@gtid_binlog_pos")
         return max(map(binlog.parse_gtid, positions), key=lambda gtid: gtid.sequence)
@@ -322,14 +322,14 @@ class Engine:
         ca_file.write_bytes(self._keys.ca_pem)
         await self.admin.execute(
             "RESET SLAVE ALL",
-            f"SET GLOBAL gtid_slave_pos='{await self.gtid()}'",
+            f"SET GLOBAL gtid_slave_pos='{await self.read_gtid()}'",
             f"CHANGE MASTER TO MASTER_HOST={protocol.quote(address[0])}, MASTER_PORT={address[1]}, "
             f"MASTER_USER='{user}', MASTER_PASSWORD='{password}', MASTER_USE_GTID=slave_pos, MASTER_CONNECT_RETRY=1, "
             f"MASTER_SSL=1, MASTER_SSL_CA={protocol.quote(str(ca_file))}",
             "START SLAVE",
         )
 
-    async def applied_gtid(self) -> Gtid:
+    async def read_applied_gtid(self) -> Gtid:
         """Returns the GTID of the last transaction that this replica has applied.
 
         Raises EngineError if replication has stopped.
@@ -345,7 +345,7 @@ class Engine:
 
         Raises PositionError if the replica is already past `gtid`.
         """
-        while (applied := await self.applied_gtid()).sequence < gtid.sequence:
+        while (applied := await self.read_applied_gtid()).sequence < gtid.sequence:
             if await self.admin.values(f"SELECT MASTER_GTID_WAIT('{gtid}', 1)") != ["0"]:
                 await self._unblock()
         if applied != gtid:

@@ -44,7 +44,7 @@ class Keys:
         """Derives a 32-byte key for `purpose` and `salt` from the database's data key."""
         return HKDFExpand(hashes.SHA256(), 32, purpose.encode() + b"\0" + salt).derive(self._data_key)
 
-    def password(self, user: str) -> str:
+    def derive_password(self, user: str) -> str:
         """Returns the initial password of `user`: 32 hexadecimal digits."""
         return self.derive("password", user.encode())[:16].hex()
 
@@ -68,12 +68,18 @@ class Keys:
         # 31 bytes are always below the order of the curve.
         return ec.derive_private_key(int.from_bytes(self.derive("authority")[:31]) + 1, ec.SECP256R1())
 
-    def _certificate(self, subject: str, key: ec.EllipticCurvePrivateKey, *extensions: x509.ExtensionType) -> bytes:
-        def name(text: str) -> x509.Name:
+    def _issue_certificate(
+        self, subject: str, key: ec.EllipticCurvePrivateKey, *extensions: x509.ExtensionType
+    ) -> bytes:
+        def to_x509_name(text: str) -> x509.Name:
             return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
         builder = x509.CertificateBuilder(
-            name("Sixfold database"), name(subject), key.public_key(), x509.random_serial_number(), *_VALID
+            to_x509_name("Sixfold database"),
+            to_x509_name(subject),
+            key.public_key(),
+            x509.random_serial_number(),
+            *_VALID,
         )
         identifiers = (
             x509.SubjectKeyIdentifier.from_public_key(key.public_key()),
@@ -87,22 +93,24 @@ class Keys:
     def ca_pem(self) -> bytes:
         """The certificate with which clients verify the database's servers."""
         signs_certificates = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-        return self._certificate(
+        return self._issue_certificate(
             "Sixfold database", self._authority, x509.BasicConstraints(True, 0), signs_certificates
         )
 
-    def server_pem(self, hosts: Iterable[str]) -> bytes:
+    def issue_server_pem(self, hosts: Iterable[str]) -> bytes:
         """Returns a new private key and its TLS certificate, as PEM. The certificate covers localhost and `hosts`."""
         key, names = ec.generate_private_key(ec.SECP256R1()), dict.fromkeys(("localhost", "127.0.0.1", *hosts))
-        certificate = self._certificate("127.0.0.1", key, x509.SubjectAlternativeName(map(_host_name, names)))
+        certificate = self._issue_certificate(
+            "127.0.0.1", key, x509.SubjectAlternativeName(map(_to_general_name, names))
+        )
         encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
         return certificate + key.private_bytes(encoding, form, serialization.NoEncryption())
 
-    def server_context(self, hosts: Iterable[str]) -> ssl.SSLContext:
+    def build_server_context(self, hosts: Iterable[str]) -> ssl.SSLContext:
         """Returns the TLS context of a server with the names `hosts`."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        with memory_file(self.server_pem(hosts)) as descriptor:
-            context.load_cert_chain(platform.descriptor_path(descriptor))
+        with open_memory_file(self.issue_server_pem(hosts)) as descriptor:
+            context.load_cert_chain(platform.get_descriptor_path(descriptor))
         return context
 
     def client_context(self) -> ssl.SSLContext:
@@ -110,7 +118,7 @@ class Keys:
         return ssl.create_default_context(cadata=self.ca_pem.decode())
 
 
-def _host_name(host: str) -> x509.GeneralName:
+def _to_general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -118,8 +126,8 @@ def _host_name(host: str) -> x509.GeneralName:
 
 
 @contextlib.contextmanager
-def memory_file(content: bytes) -> Iterator[int]:
-    """Yields the descriptor of a file that is on no disk. Programs open it by `platform.descriptor_path`."""
+def open_memory_file(content: bytes) -> Iterator[int]:
+    """Yields the descriptor of a file that is on no disk. Programs open it by `platform.get_descriptor_path`."""
     with open(platform.create_memory_file("sixfold"), "wb") as file:
         os.fchmod(file.fileno(), 0o600)  # MariaDB ignores an options file that others may write
         file.write(content)

@@ -64,8 +64,8 @@ class BinlogFeed:
         self._rejection: PositionError | None = None
         self._password = secrets.token_hex(16)  # MariaDB writes it to a file, so each process makes a new one
         self._sent: collections.deque[tuple[int, int]] = collections.deque(maxlen=100_000)
-        passwords = {_LOCAL_USER: self._password, REPLICA_USER: keys.password(REPLICA_USER)}
-        self._server = BinlogServer(log, keys.server_context([host, *names]), passwords, self._on_delivery)
+        passwords = {_LOCAL_USER: self._password, REPLICA_USER: keys.derive_password(REPLICA_USER)}
+        self._server = BinlogServer(log, keys.build_server_context([host, *names]), passwords, self._on_delivery)
 
     async def run(self) -> None:
         """Runs the binlog server, from which MariaDB replicates the volume's transactions, until cancelled."""
@@ -83,7 +83,7 @@ class BinlogFeed:
         if self._rejection is not None:
             raise self._rejection
 
-    def lag_ms(self, applied: Gtid, now_ms: int) -> int:
+    def compute_lag_ms(self, applied: Gtid, now_ms: int) -> int:
         """Returns the age of the oldest transaction that was sent to MariaDB and comes after the GTID `applied`."""
         while self._sent and self._sent[0][0] <= applied.sequence:
             self._sent.popleft()

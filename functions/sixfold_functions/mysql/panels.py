@@ -31,7 +31,7 @@ _TONES: dict[str, Tone] = {
 }
 
 
-def _overall_status(state: client.DatabaseStatus) -> Status:
+def _summarize_status(state: client.DatabaseStatus) -> Status:
     if not state.volume.writable:
         return Status("no quorum", "bad")
     if state.problem:
@@ -44,7 +44,7 @@ def _overall_status(state: client.DatabaseStatus) -> Status:
     return Status("degraded", "warning")
 
 
-def _promotion_action(view: View, database: DatabaseDefined, server: DatabaseServerReported) -> Action | None:
+def _build_promotion_action(view: View, database: DatabaseDefined, server: DatabaseServerReported) -> Action | None:
     if server.role != election.REPLICA:
         return None
 
@@ -61,13 +61,13 @@ async def _show(view: View) -> Page:
         rows: list[Sequence[Cell]] = [
             (
                 link(status.name, "databases", name=status.name),
-                _overall_status(status),
+                _summarize_status(status),
                 Code(f"{status.host}:{status.port}"),
                 status.primary,
                 sum(server.role == election.REPLICA for server in status.servers),
                 f"{status.volume.responding_nodes} of {len(status.volume.nodes)}",
             )
-            for status in await client.statuses(process)
+            for status in await client.list_statuses(process)
         ]
         columns = ("Database", "Status", "Address", "Primary", "Replicas", "Nodes")
         return Page("Databases", [Table("", columns, rows, "No databases. See: sixfold mysql --help")], refresh_s=5.0)
@@ -89,7 +89,7 @@ async def _show(view: View) -> Page:
             Code(server.gtid),
             server.lag_ms,
             server.message,
-            _promotion_action(view, database, server),
+            _build_promotion_action(view, database, server),
         )
         for server in state.servers
     ]
@@ -102,7 +102,7 @@ async def _show(view: View) -> Page:
         Table("Servers", ("Server", "Role", "Transaction", "Lag, ms", "Message", "Actions"), servers),
         blocks.Quorum("Nodes of its log", nodes, durable_lsn, f"commits are durable up to LSN {durable_lsn:,}"),
     ]
-    return Page(name, page_blocks, _overall_status(state), [link("Databases", "databases")])
+    return Page(name, page_blocks, _summarize_status(state), [link("Databases", "databases")])
 
 
 panel = Panel(name="databases", title="Databases", group="Storage", show=_show)

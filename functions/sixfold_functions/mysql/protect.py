@@ -318,7 +318,7 @@ class DurabilityMonitor:
 async def connect(server: ExternalPrimary, password: str) -> AsyncIterator[protocol.Connection]:
     """Yields a connection to `server`. TCP keepalive ends it if the server's machine is lost. Raises DatabaseError."""
     tls = ssl.create_default_context(cadata=server.ca_pem) if server.ca_pem else None
-    async with response_timeout():
+    async with limit_response_time():
         connection = await protocol.connect((server.host, server.port), server.user, password, tls)
     try:
         platform.set_keepalive(connection.writer.get_extra_info("socket"), idle_s=5, timeout_s=15)
@@ -328,7 +328,7 @@ async def connect(server: ExternalPrimary, password: str) -> AsyncIterator[proto
 
 
 @contextlib.asynccontextmanager
-async def response_timeout() -> AsyncIterator[None]:
+async def limit_response_time() -> AsyncIterator[None]:
     """Context manager that raises ProtocolError if its body waits more than `RESPONSE_TIMEOUT_S` seconds for the server."""
     try:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -379,7 +379,7 @@ async def _read_last_event(server: protocol.Connection, after: Gtid, last: Gtid)
             if binlog.parse_gtid_event(event).sequence > last.sequence:
                 break
             gtid_event = event if binlog.parse_gtid_event(event) == last else b""
-        elif gtid_event and binlog.ends_transaction(event, standalone=binlog.is_standalone(gtid_event)):
+        elif gtid_event and binlog.is_transaction_end(event, standalone=binlog.is_standalone(gtid_event)):
             return event
     return b""
 
@@ -458,7 +458,7 @@ class Protector:
         log, last, durable_event = self._member.log, recorder.gtid, b""
         self._problems = ["has not checked the server yet"]
         async with connect(self._external, self._password) as server:
-            async with response_timeout():
+            async with limit_response_time():
                 position = binlog.parse_gtid((await server.values("SELECT @@gtid_binlog_pos"))[0])
             if last == START:
                 recorder.gtid = position
@@ -494,7 +494,7 @@ class Protector:
                 async with connect(self._external, self._password) as server:
                     while True:
                         has_snapshot = has_snapshot or bool(await snapshots.all())
-                        async with response_timeout():
+                        async with limit_response_time():
                             state = await read_state(server)
                         self._problems = monitor.find_problems(state, recorder.gtid)
                         if not state.has_recorder and not self._failure:

@@ -39,7 +39,7 @@ class Server:
     def __init__(self, member: Member, programs: debian.Programs) -> None:
         self._member = member
         self._process = process = member.process
-        directory = topics.database_directory(process.data_dir, member.database.name) / "servers" / member.name
+        directory = topics.get_database_directory(process.data_dir, member.database.name) / "servers" / member.name
         self._engine = Engine(programs, directory, member.keys, process.clock)
         self._applied = START
         self._failures = 0
@@ -77,7 +77,7 @@ class Server:
             await self._rebuild()
         size = f"--innodb-buffer-pool-size={member.database.buffer_pool_mb}M"
         await engine.start(host=member.host, names=[member.database.host], options=[size])
-        self._applied = await engine.gtid()
+        self._applied = await engine.read_gtid()
         await member.feed.attach(engine)
         member.update(role=election.UNVERIFIED, port=engine.port, pid=engine.pid, message="")
         self._has_no_commits = True
@@ -124,15 +124,15 @@ class Server:
             election_task.cancel()
             await asyncio.gather(election_task, return_exceptions=True)
         if not self._process.stopping.is_set():
-            await race(member.lead(self._lead), self._stopped_before_primary())
+            await race(member.lead(self._lead), self._delay_stop_if_primary())
 
-    async def _stopped_before_primary(self) -> None:
+    async def _delay_stop_if_primary(self) -> None:
         await self._wait_for_stop()
         if self._member.report.role == election.PRIMARY:
             await self._process.clock.sleep(2 * DRAIN_TIMEOUT_S)  # `_lead` returns earlier
 
     @contextlib.asynccontextmanager
-    async def _response_timeout(self) -> AsyncIterator[None]:
+    async def _limit_response_time(self) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 yield
@@ -155,15 +155,15 @@ class Server:
     async def _poll_replication(self) -> None:
         member = self._member
         try:
-            async with self._response_timeout():
-                applied = await self._engine.applied_gtid()
+            async with self._limit_response_time():
+                applied = await self._engine.read_applied_gtid()
         finally:
             member.feed.check()
         leader = member.election.reports.get(member.election.leader)
         if applied.sequence > self._applied.sequence or (leader and leader.gtid == str(applied)):
             self._failures = 0
         self._applied = applied
-        member.update(gtid=str(applied), lag_ms=member.feed.lag_ms(applied, clocks.now_ms(self._process.clock)))
+        member.update(gtid=str(applied), lag_ms=member.feed.compute_lag_ms(applied, clocks.now_ms(self._process.clock)))
         if member.feed.is_verified and member.report.role == election.UNVERIFIED:
             member.update(role=election.REPLICA)
 
@@ -189,7 +189,9 @@ class Server:
         member, admin = self._member, self._engine.admin
         if not await admin.query("SELECT 1 FROM information_schema.tables WHERE table_schema='sixfold'"):
             await admin.execute(
-                *_bootstrap_statements(topics.schema_name(member.database), member.keys.password(ADMIN))
+                *_build_bootstrap_statements(
+                    topics.get_schema_name(member.database), member.keys.derive_password(ADMIN)
+                )
             )
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
         # which has used the same sequence number sees that it has diverged.
@@ -200,7 +202,7 @@ class Server:
         handover_task = asyncio.create_task(race(member.wait_for_switchover(), self._wait_for_stop()))
         try:
             while not (await asyncio.wait([handover_task], timeout=1.0))[0]:
-                async with self._response_timeout():
+                async with self._limit_response_time():
                     await admin.execute("DO 0")
         finally:
             handover_task.cancel()
@@ -215,7 +217,7 @@ def _is_behind(gtid: str, other: Gtid) -> bool:
     return int(gtid.rpartition("-")[2] or 0) < other.sequence
 
 
-def _bootstrap_statements(schema: str, password: str) -> list[str]:
+def _build_bootstrap_statements(schema: str, password: str) -> list[str]:
     """Statements that create the application's schema and user. They may run again after a crash."""
     user, pattern = f"'{ADMIN}'@'%'", schema.replace("_", "\\_")
     now = "TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3)"

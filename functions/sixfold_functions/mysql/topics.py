@@ -34,7 +34,7 @@ def check_name(name: str) -> None:
         )
 
 
-def database_directory(data_dir: Path, name: str) -> Path:
+def get_database_directory(data_dir: Path, name: str) -> Path:
     """The directory of the database `name`. Everything in it can be made again from the volume and its backup."""
     return data_dir / "mysql" / name
 
@@ -44,12 +44,12 @@ def is_volume(volume: str) -> bool:
     return re.match(r"mysql\d*-", volume) is not None
 
 
-def schema_name(database: DatabaseDefined) -> str:
+def get_schema_name(database: DatabaseDefined) -> str:
     """Returns the name of the MariaDB schema that Sixfold creates in `database` for the user `admin`."""
     return database.origin.replace("-", "_")
 
 
-def servers_topic(name: str) -> TopicSpec:
+def build_servers_topic(name: str) -> TopicSpec:
     """The topic on which the servers of the database `name` report."""
     return TopicSpec(name=f"mysql.servers.{name}", partitions=1, retention_ms=3_600_000)
 
@@ -87,13 +87,13 @@ async def load_definition(process: Process, name: str) -> DatabaseDefined:
 async def define(process: Process, database: DatabaseDefined) -> None:
     """Stores the settings of a database. Its processes read them when they start."""
     bus = process.require_bus()
-    await bus.create_topics([DATABASES, servers_topic(database.name)])
+    await bus.create_topics([DATABASES, build_servers_topic(database.name)])
     await bus.publish([publisher.create_record(database, source="/mysql", clock=process.clock)])
 
 
 async def publish_to_servers(process: Process, name: str, event: Event) -> None:
     """Publishes `event` to the servers of the database `name`. Raises BusError."""
-    topic = servers_topic(name).name
+    topic = build_servers_topic(name).name
     await process.require_bus().publish(
         [publisher.create_record(event, source=f"/mysql/{name}", clock=process.clock, topic=topic, partition=0)]
     )
@@ -101,8 +101,8 @@ async def publish_to_servers(process: Process, name: str, event: Event) -> None:
 
 async def follow_servers(process: Process, name: str) -> AsyncIterator[Event]:
     """Yields what the servers of the database `name` publish from now on. Waits while the bus is unavailable."""
-    bus, partition = process.require_bus(), TopicPartition(servers_topic(name).name, 0)
-    await bus.create_topics([servers_topic(name)])
+    bus, partition = process.require_bus(), TopicPartition(build_servers_topic(name).name, 0)
+    await bus.create_topics([build_servers_topic(name)])
     async with bus.assign([partition], start=LATEST) as consumer:
         while True:
             try:
@@ -123,8 +123,8 @@ async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseSe
 
     Only the newest records are read, so a server that has not reported for a long time is missing.
     """
-    bus, partition = process.require_bus(), TopicPartition(servers_topic(name).name, 0)
-    await bus.create_topics([servers_topic(name)])
+    bus, partition = process.require_bus(), TopicPartition(build_servers_topic(name).name, 0)
+    await bus.create_topics([build_servers_topic(name)])
     start, end = await bus.offsets(partition)
     reports: dict[str, DatabaseServerReported] = {}
     if start < end:

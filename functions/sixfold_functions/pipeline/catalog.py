@@ -153,7 +153,7 @@ class Catalog(Entries):
         elif isinstance(before, PipelineEntry):
             del self.declarations[key]
 
-    def tags(self, resource: str) -> Mapping[str, str]:
+    def get_tags(self, resource: str) -> Mapping[str, str]:
         """Returns the tags of `resource`, which is a key of `TAGS`."""
         entry = self[TAGS].get(resource)
         return entry.tags if entry else {}

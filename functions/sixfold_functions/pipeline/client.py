@@ -63,7 +63,7 @@ class History:
         else:
             self._executions.get(name, {}).pop(execution, None)
 
-    def pipelines(self) -> list[Pipeline]:
+    def list_pipelines(self) -> list[Pipeline]:
         """Returns the pipelines that exist, sorted by name."""
         return [pipeline for _, pipeline in sorted(self._pipelines.items()) if pipeline.defined]
 
@@ -71,7 +71,7 @@ class History:
         """Returns the state of the pipeline `name`. If no such pipeline exists, returns an empty state."""
         return self._pipelines.get(name) or Pipeline(name=name)
 
-    def execution(self, pipeline: str, execution: str) -> Execution | None:
+    def find_execution(self, pipeline: str, execution: str) -> Execution | None:
         """Returns an execution, or None."""
         document = self._executions.get(pipeline, {}).get(execution)
         return None if document is None else msgspec.json.decode(document, type=Execution)
@@ -92,13 +92,13 @@ class History:
         def get_stage_status(execution: Execution) -> str:
             return execution.stages.get(stage, StageRun(status=SKIPPED)).status
 
-        latest = self.execution(pipeline, self.pipeline(pipeline).latest.get(stage, ""))
+        latest = self.find_execution(pipeline, self.pipeline(pipeline).latest.get(stage, ""))
         if latest and get_stage_status(latest) == SKIPPED:
             latest = next(
                 (execution for execution in self.executions(pipeline) if get_stage_status(execution) != SKIPPED), latest
             )
         while latest and latest.rollback_to:  # a second rollback goes further back
-            latest = self.execution(pipeline, latest.rollback_to)
+            latest = self.find_execution(pipeline, latest.rollback_to)
 
         def is_target(execution: Execution) -> bool:
             is_earlier = latest is None or (execution.number < latest.number and not execution.rollback_to)
@@ -107,10 +107,12 @@ class History:
 
         return is_target
 
-    def active(self) -> Iterator[Execution]:
+    def iter_active(self) -> Iterator[Execution]:
         """Yields each execution that has not ended yet, for all pipelines."""
-        for pipeline in self.pipelines():
-            yield from filter(None, (self.execution(pipeline.name, execution_id) for execution_id in pipeline.active))
+        for pipeline in self.list_pipelines():
+            yield from filter(
+                None, (self.find_execution(pipeline.name, execution_id) for execution_id in pipeline.active)
+            )
 
     def search(self, text: str) -> Iterator[Execution]:
         """Yields the executions whose state contains `text`, for example the id of a job or a run."""
@@ -127,7 +129,7 @@ async def _create_topics(process: Process) -> None:
     await topics.ensure(process.require_bus())
 
 
-async def history(process: Process, *, age_s_max: float = 0.0) -> History:
+async def read_history(process: Process, *, age_s_max: float = 0.0) -> History:
     """Returns the history of pipeline executions, at most `age_s_max` seconds out of date. Raises BusError."""
     await process.resources.get(_create_topics)  # once per process
     return await process.view("pipeline.status", History, age_s_max=age_s_max)
@@ -173,7 +175,7 @@ async def send(
     if reply.code:
         raise RejectedError(reply.code, reply.message)
     while process.clock.monotonic() < deadline_s:  # the reply is in another topic, so it may come first
-        current_history = await history(process)
+        current_history = await read_history(process)
         state = current_history.pipeline(request.pipeline)
         entry = (await catalog.read(process))[catalog.PIPELINES].get(request.pipeline)
         defined = entry.defined if entry else 0

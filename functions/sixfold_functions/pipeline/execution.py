@@ -106,7 +106,7 @@ class PipelineStateMachine:
     """The state machine of one pipeline. A new machine is created for each event.
 
     The machine changes the pipeline's state in place and collects the events to publish. Its argument `executions` has
-    the active executions, and any others that the event may need (see the function `requests.executions_to_load`).
+    the active executions, and any others that the event may need (see the function `requests.list_executions_to_load`).
     """
 
     def __init__(
@@ -135,12 +135,12 @@ class PipelineStateMachine:
         moved = True
         while moved:
             moved = False
-            for execution in self.active():
+            for execution in self.list_active():
                 if execution.phase in model.ACTIVE and (cause := steps[execution.phase](execution)):
                     self.move(execution, cause)
                     moved = True
 
-    def active(self) -> list[Execution]:
+    def list_active(self) -> list[Execution]:
         """Returns the executions that have not ended, in queue order."""
         return [self.executions[execution_id] for execution_id in self.pipeline.active]
 
@@ -180,7 +180,7 @@ class PipelineStateMachine:
 
     def is_stage_locked(self, stage: str) -> bool:
         """Returns whether any active execution occupies the stage."""
-        return any(other.phase is not Phase.WAITING and other.stage.name == stage for other in self.active())
+        return any(other.phase is not Phase.WAITING and other.stage.name == stage for other in self.list_active())
 
     def is_outdated(self, execution: Execution) -> bool:
         """Returns whether the pipeline was deleted or updated since the execution started.
@@ -206,7 +206,7 @@ class PipelineStateMachine:
         is_open = bool(execution.rollback_to) or not any(gate in self.pipeline.disabled for gate in gates)
         if declaration.execution_mode == "PARALLEL":
             return Cause.ADMITTED if is_open else None
-        waiting = [other for other in self.active() if other.phase is Phase.WAITING and other.stage.name == name]
+        waiting = [other for other in self.list_active() if other.phase is Phase.WAITING and other.stage.name == name]
         if declaration.execution_mode == "SUPERSEDED" and not execution.rollback_to:
             for other in waiting:
                 if (
@@ -245,12 +245,12 @@ class PipelineStateMachine:
         return None if result is None else Cause.NOT_PASSED if result else _get_exit_cause(execution, Cause.PASSED)
 
     def _recover(self, execution: Execution) -> Cause | None:
-        declared, state = execution.stage.conditions(ON_FAILURE), execution.stages[execution.stage.name]
+        declared, state = execution.stage.get_conditions(ON_FAILURE), execution.stages[execution.stage.name]
         result = declared.result or self._check(execution, ON_FAILURE)
         if result is None:
             return None
         rejected = any(
-            run.actor for run in execution.current_runs(execution.stage.name).values() if run.status == FAILED
+            run.actor for run in execution.get_current_runs(execution.stage.name).values() if run.status == FAILED
         )
         if result == "RETRY" and not state.automatic_retries and not rejected:  # once, as at AWS
             state.automatic_retries += 1
@@ -271,11 +271,11 @@ class PipelineStateMachine:
         condition says to do, for example `FAIL` or `SKIP`.
         """
         stage = execution.stage
-        states, conditions = execution.stages[stage.name].conditions, stage.conditions(kind).conditions
+        states, conditions = execution.stages[stage.name].conditions, stage.get_conditions(kind).conditions
         if not conditions or execution.rollback_to or states.get(kind) == model.OVERRIDDEN:
             return ""
         states[kind] = IN_PROGRESS
-        runs = self._get_or_start_runs(execution, kind, stage.steps(kind))
+        runs = self._get_or_start_runs(execution, kind, stage.list_steps(kind))
         if failed := next((run for run in runs if run.status in (FAILED, ABANDONED)), None):
             states[kind] = FAILED
             execution.reason = execution.reason or f"{stage.name}: rule {failed.name}: {failed.summary}"
@@ -324,14 +324,14 @@ class PipelineStateMachine:
             stages={},
             runs=[],
             rollback_to=target.id,
-            inherited=[run for run in work.succeeded_runs(target) if run.stage in earlier],
+            inherited=[run for run in work.list_succeeded_runs(target) if run.stage in earlier],
         )
 
     # Runs.
 
     def _get_or_start_runs(self, execution: Execution, kind: str, actions: list[Action]) -> list[Run]:
         """Returns the current run of each action or rule in `actions`. Starts a run for each that has none yet."""
-        current_runs = execution.current_runs(execution.stage.name, kind)
+        current_runs = execution.get_current_runs(execution.stage.name, kind)
         return [current_runs.get(action.name) or self._start(execution, kind, action) for action in actions]
 
     def _start(self, execution: Execution, kind: str, action: Action) -> Run:
@@ -367,7 +367,7 @@ class PipelineStateMachine:
             run.external_id = execution.origin.commit
             self.end(execution, run, SUCCEEDED, work.get_subject(execution.origin))
             return run
-        limit_s = work.time_limit_s(action)
+        limit_s = work.get_time_limit_s(action)
         timeout_report = ActionReported(
             pipeline=execution.pipeline,
             execution=execution.id,
@@ -443,7 +443,7 @@ class PipelineStateMachine:
         state = _COMMIT_STATES.get(execution.status, "error")
         others = [
             other
-            for other in self.active()
+            for other in self.list_active()
             if other is not execution
             and not other.rollback_to
             and other.origin

@@ -155,7 +155,7 @@ class Stage(_Declared, frozen=True, kw_only=True):
     on_success: Conditions | None = None
     on_failure: Conditions | None = None
 
-    def conditions(self, kind: str) -> Conditions:
+    def get_conditions(self, kind: str) -> Conditions:
         """Returns the stage's conditions of `kind`: before entry, on success or on failure. Empty if it has none."""
         conditions = {BEFORE_ENTRY: self.before_entry, ON_SUCCESS: self.on_success, ON_FAILURE: self.on_failure}[kind]
         return conditions or Conditions()
@@ -163,12 +163,12 @@ class Stage(_Declared, frozen=True, kw_only=True):
     @property
     def can_roll_back(self) -> bool:
         """Whether this pipeline stage has a condition that is declared with the result `ROLLBACK`."""
-        declared = (self.conditions(ON_SUCCESS), self.conditions(ON_FAILURE))
+        declared = (self.get_conditions(ON_SUCCESS), self.get_conditions(ON_FAILURE))
         return any(
             "ROLLBACK" in (kind.result, *(condition.result for condition in kind.conditions)) for kind in declared
         )
 
-    def steps(self, kind: str) -> list[Action]:
+    def list_steps(self, kind: str) -> list[Action]:
         """Returns the actions that the stage runs, either as its main work or to check a condition.
 
         If `kind` is the constant `ACTION`, these are the stage's own actions. If it is a kind of condition, such as
@@ -176,7 +176,7 @@ class Stage(_Declared, frozen=True, kw_only=True):
         """
         if kind == ACTION:
             return self.actions
-        return [rule.as_action() for condition in self.conditions(kind).conditions for rule in condition.rules]
+        return [rule.as_action() for condition in self.get_conditions(kind).conditions for rule in condition.rules]
 
 
 class Patterns(_Declared, frozen=True, kw_only=True):
@@ -236,7 +236,7 @@ class Declaration(_Declared, frozen=True, kw_only=True, omit_defaults=False):
         """Returns the stage with this name, or None."""
         return next((stage for stage in self.stages if stage.name == name), None)
 
-    def actions(self) -> Iterator[Action]:
+    def iter_actions(self) -> Iterator[Action]:
         """Yields the actions of all stages."""
         return (action for stage in self.stages for action in stage.actions)
 
@@ -384,7 +384,7 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         """Returns the run of an action or a rule that has the id `run_id`, or None."""
         return next((run for run in self.runs if run.id == run_id), None)
 
-    def current_runs(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
+    def get_current_runs(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
         """Returns the runs of a stage's actions or rules, by name. Runs that a retry has replaced are left out."""
         return {run.name: run for run in self.runs if (run.stage, run.kind, run.replaced) == (stage, kind, False)}
 
@@ -392,7 +392,7 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
         """Returns the definition of the action or rule that `run` executes."""
         stage = self.declaration.stage(run.stage)
         assert stage is not None, f"the declaration of {self.id} has no stage {run.stage}"
-        return next(action for action in stage.steps(run.kind) if action.name == run.name)
+        return next(action for action in stage.list_steps(run.kind) if action.name == run.name)
 
 
 class DisabledTransition(msgspec.Struct, frozen=True, kw_only=True):

@@ -36,7 +36,7 @@ _DETAIL_CHARS_MAX = 300
 async def _is_allowed(view: View, action: str, pipeline: str, *parts: str) -> bool:
     if view.is_operator:
         return True
-    tags = (await catalog.read(view.process)).tags(pipeline)
+    tags = (await catalog.read(view.process)).get_tags(pipeline)
     action = action if ":" in action else f"codepipeline:{action}"
     return await view.is_allowed(action, catalog.to_arn("/".join((pipeline, *parts))), tags)
 
@@ -69,7 +69,7 @@ async def _build_approval_actions(view: View, name: str, stage: str, action: Any
 
     message = ""
     if await _is_allowed(view, "ListActionExecutions", name):
-        runs = (execution.run(token) for execution in (await client.history(view.process)).search(token))
+        runs = (execution.run(token) for execution in (await client.read_history(view.process)).search(token))
         message = next((str(run.configuration.get("CustomData", "")) for run in runs if run), "")[:_DETAIL_CHARS_MAX]
     offer, subject = functools.partial(view.action, about=token, prompt="Comment"), f"{action['actionName']} of {name}"
     return [
@@ -115,7 +115,7 @@ async def _build_stage_actions(view: View, name: str, state: Any, *, is_source: 
         and await _is_allowed(view, "ListPipelineExecutions", name)
     ):
         return actions
-    history = await client.history(view.process)
+    history = await client.read_history(view.process)
     if target := next(filter(history.rollback_filter(name, stage), history.executions(name)), None):
         roll_back = functools.partial(call, "RollbackStage", targetPipelineExecutionId=target.id)
         subject = target.runs[0].summary.partition("\n")[0][:100] or target.id[:8]
@@ -213,7 +213,7 @@ async def _render_execution(view: View, name: str, execution: str) -> Page:
         step = Step(run["actionName"], blocks.status(run["status"]), detail)
         steps.setdefault(run["stageName"], {})[run["actionName"]] = step  # a retry replaces the earlier run
     stages = [
-        Stage(stage, max((step.status for step in stage_steps.values()), key=_severity), [*stage_steps.values()])
+        Stage(stage, max((step.status for step in stage_steps.values()), key=_rank_severity), [*stage_steps.values()])
         for stage, stage_steps in steps.items()
     ]
     details: dict[str, Cell] = {
@@ -243,13 +243,13 @@ async def _render_execution(view: View, name: str, execution: str) -> Page:
     )
 
 
-def _severity(status: Status) -> int:
+def _rank_severity(status: Status) -> int:
     return ("good", "", "warning", "busy", "bad").index(status.tone)
 
 
 async def _list_notices(view: View) -> list[Sequence[Cell]]:
     rows: list[Sequence[Cell]] = []
-    for pipeline in (await client.history(view.process)).pipelines()[:PIPELINES_MAX]:
+    for pipeline in (await client.read_history(view.process)).list_pipelines()[:PIPELINES_MAX]:
         name = pipeline.name
         if not (pipeline.latest and await _is_allowed(view, "GetPipelineState", name)):
             continue

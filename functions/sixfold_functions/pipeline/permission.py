@@ -38,13 +38,13 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
 
     advice = f"`sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE` creates one"
     try:
-        session = iam.session_for_pipeline(directory, name, work.pipeline, now_s, ref=ref)
+        session = iam.create_pipeline_session(directory, name, work.pipeline, now_s, ref=ref)
     except AwsError:
-        where = f" for {ref}" if ref else ""
+        ref_clause = f" for {ref}" if ref else ""
         raise DeniedError(
-            f"there is no role {name} that trusts the pipeline {work.pipeline}{where}; {advice}"
+            f"there is no role {name} that trusts the pipeline {work.pipeline}{ref_clause}; {advice}"
         ) from None
-    if work.in_file and not trust_policy.names_its_pipelines(directory.roles[name].trust):
+    if work.in_file and not trust_policy.restricts_pipelines(directory.roles[name].trust):
         raise DeniedError(f"the role {name} trusts all pipelines; pipeline.yaml needs one that names its own. {advice}")
     return session
 

@@ -59,7 +59,7 @@ class RejectionError(Exception):
         self.code = f"{code}Exception"
 
 
-def executions_to_load(pipeline: Pipeline, request: Request) -> list[str]:
+def list_executions_to_load(pipeline: Pipeline, request: Request) -> list[str]:
     """Returns the ids of the pipeline executions that must be loaded to handle `request`. Some may not exist."""
     referenced_ids = [getattr(request, "execution", "")]
     if isinstance(request, PipelineSignalled):
@@ -120,7 +120,7 @@ def _replace_declaration(machine: PipelineStateMachine, new: Declaration, *, in_
 def _define(machine: PipelineStateMachine, request: PipelineDefined) -> None:
     name = request.pipeline
     if request.change == "delete":
-        for execution in machine.active():
+        for execution in machine.list_active():
             machine.abandon(execution, "the pipeline was deleted")
             if execution.phase is not Phase.STOPPING:
                 execution.reason = "the pipeline was deleted"

@@ -44,7 +44,7 @@ class _LogEndpoint:
         """Streams a log as text. With `?follow=true`, the response ends when the build does."""
         process, name, run = self._process, request.path_params["pipeline"], request.path_params["run"]
         await self._authorize(request, name)
-        history = await client.history(process)
+        history = await client.read_history(process)
         execution = next(
             (candidate for candidate in history.search(run) if candidate.pipeline == name and candidate.run(run)), None
         )
@@ -55,7 +55,9 @@ class _LogEndpoint:
             raise Problem(503, f"{FOLLOWERS_MAX} requests follow logs already; try again, or omit `follow`")
 
         async def has_ended() -> bool:
-            latest = (await client.history(process, age_s_max=_HISTORY_AGE_S_MAX)).execution(name, execution.id)
+            latest = (await client.read_history(process, age_s_max=_HISTORY_AGE_S_MAX)).find_execution(
+                name, execution.id
+            )
             state = latest.run(run) if latest else None
             return state is None or state.status != model.IN_PROGRESS
 
@@ -74,7 +76,7 @@ class _LogEndpoint:
     async def _authorize(self, request: Request, name: str) -> None:
         call = iam.ApiCall.from_route(request, "codepipeline", "GetBuildLog", name=name)
         api = iam.ApiCall(self._process, call, self._recorder)
-        tags = (await catalog.read(self._process)).tags(name)
+        tags = (await catalog.read(self._process)).get_tags(name)
         try:
             await api.authorize(catalog.to_arn(name), action=READ_LOG, tags=tags)
         except AwsError as rejection:

@@ -51,7 +51,7 @@ class PipelineRows:
         self._before = await self._get(name, Pipeline) or self._before
         loaded = [
             await self._get(f"{name}/{execution_id}", Execution)
-            for execution_id in requests.executions_to_load(self._before, request)
+            for execution_id in requests.list_executions_to_load(self._before, request)
         ]
         pipeline = msgspec.json.decode(msgspec.json.encode(self._before), type=Pipeline)
         executions = {execution.id: execution for execution in loaded if execution is not None}

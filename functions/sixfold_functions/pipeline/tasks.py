@@ -87,8 +87,8 @@ async def _has_ended(process: Process, work: Work) -> bool:
 
     For example, it ends when its pipeline execution is stopped.
     """
-    history = await client.history(process)
-    execution = history.execution(work.pipeline, work.execution)
+    history = await client.read_history(process)
+    execution = history.find_execution(work.pipeline, work.execution)
     if execution is None:  # its state may be published after this request
         return process.clock.now() - work.started_at_ms / 1000 > ALARM_POLL_INTERVAL_S
     action_run = execution.run(work.run)
@@ -135,7 +135,7 @@ async def _deploy(process: Process, work: Work) -> Outcome:
     application, group = _require_setting(work, "ApplicationName"), _require_setting(work, "DeploymentGroupName")
     if work.role_arn or not work.by_operator:
         arn = f"arn:aws:codedeploy:{account.REGION}:{account.ACCOUNT}:deploymentgroup:{application}/{group}"
-        tags = await deploy.group_tags(process, application, group)
+        tags = await deploy.read_group_tags(process, application, group)
         context = {f"aws:ResourceTag/{key}": (value,) for key, value in tags.items()}
         await permission.require(process, work, "codedeploy:CreateDeployment", arn, context)
     if not work.inputs:
@@ -230,7 +230,7 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
         raise ConfigurationError(f"WaitTime is {minutes[:50]!r}; expected 0 to 1440 minutes")
     arn = f"arn:aws:cloudwatch:{account.REGION}:{account.ACCOUNT}:alarm:{name}"
     await permission.require(process, work, "cloudwatch:DescribeAlarms", arn)
-    state = await deploy.alarm_state(process, name)
+    state = await deploy.read_alarm_state(process, name)
     if state is None:
         raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarm list`")
     if state.failed or state.value in re.findall(r"\w+", configuration.get("AlarmStates", "ALARM")):

@@ -28,7 +28,7 @@ from sixfold_functions.pipeline.model import (
     Patterns,
     derive_id,
 )
-from sixfold_functions.policy.wildcards import path_like
+from sixfold_functions.policy.wildcards import matches_path
 
 Change = GitPushed | PullRequestChanged
 MESSAGE_CHARS_MAX = 1000
@@ -59,7 +59,7 @@ def _read_declaration(repositories: git.GitRepositories, origin: Origin) -> Decl
     """
     try:
         text = repositories.file(origin.repository, origin.commit, definition.FILE)
-        return _parse_cached(text, origin.repository, repositories.default_branch(origin.repository))
+        return _parse_cached(text, origin.repository, repositories.read_default_branch(origin.repository))
     except git.FileNotInCommitError:
         return None
     except (git.TooLargeError, definition.DocumentError) as error:
@@ -193,8 +193,8 @@ def matches(patterns: Patterns | None, name: str) -> bool:
     """Returns whether a branch, a tag or a path is included and not excluded."""
     if patterns is None:
         return True
-    included = not patterns.includes or any(path_like(name, pattern) for pattern in patterns.includes)
-    return included and not any(path_like(name, pattern) for pattern in patterns.excludes)
+    included = not patterns.includes or any(matches_path(name, pattern) for pattern in patterns.includes)
+    return included and not any(matches_path(name, pattern) for pattern in patterns.excludes)
 
 
 class _Matcher:
@@ -258,7 +258,7 @@ class _Matcher:
         if old in ("", NO_COMMIT):
             return True
         self._paths = self._paths or asyncio.ensure_future(
-            self._repositories.changed_paths(change.repository, old, new)
+            self._repositories.list_changed_paths(change.repository, old, new)
         )
         try:
             paths = await self._paths
@@ -327,8 +327,10 @@ async def start(
     repositories = await process.resources.get(git.open_repositories)
 
     def load_origin() -> tuple[Origin, Declaration | str | None]:
-        revision = ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.default_branch(name)}"
-        full_ref = _to_full_ref(revision, list(repositories.refs(name)))
+        revision = (
+            ref or request.revisions.get(definition.SOURCE) or f"refs/heads/{repositories.read_default_branch(name)}"
+        )
+        full_ref = _to_full_ref(revision, list(repositories.list_refs(name)))
         origin = resolve_origin(repositories, name, full_ref or revision, full_ref)
         return origin, _read_declaration(repositories, origin)
 

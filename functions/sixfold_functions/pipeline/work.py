@@ -35,12 +35,12 @@ class UnresolvedError(Exception):
     """An action uses a variable or an artifact that the execution does not have."""
 
 
-def time_limit_s(action: Action) -> int:
+def get_time_limit_s(action: Action) -> int:
     """Returns how long an execution waits for the result of an action or a rule."""
     return action.timeout_in_minutes * 60 or _LIMITS_S.get(action.provider, _HOUR_S)
 
 
-def succeeded_runs(execution: Execution) -> list[Run]:
+def list_succeeded_runs(execution: Execution) -> list[Run]:
     """Returns the successful action runs whose artifacts and variables later actions can use, oldest first."""
     action_runs = (run for run in execution.runs if run.kind == model.ACTION and run.status == model.SUCCEEDED)
     return [*execution.inherited, *(run for run in action_runs if not run.replaced)]
@@ -51,7 +51,7 @@ def build_work(execution: Execution, run: Run) -> Work:
 
     Variables in the settings are replaced by their values. Raises UnresolvedError for an unknown variable or artifact.
     """
-    action, earlier_runs = execution.get_action(run), succeeded_runs(execution)
+    action, earlier_runs = execution.get_action(run), list_succeeded_runs(execution)
     artifacts = {name: artifact for earlier_run in earlier_runs for name, artifact in earlier_run.artifacts.items()}
     for declared_input in action.input_artifacts:
         if declared_input.name not in artifacts:
@@ -83,7 +83,7 @@ class _Resolver:
     def __init__(self, execution: Execution, earlier_runs: list[Run]) -> None:
         self._pipeline_variables = execution.variables
         self._namespaces: dict[str, Mapping[str, str]] = {
-            **{action.namespace: {} for action in execution.declaration.actions() if action.namespace},
+            **{action.namespace: {} for action in execution.declaration.iter_actions() if action.namespace},
             **{execution.get_action(run).namespace: run.variables for run in earlier_runs},
             "variables": execution.variables,
             "codepipeline": {"PipelineExecutionId": execution.id},

@@ -125,7 +125,7 @@ _NAMES = {fold(name): name for name in NAMES}
 _FEDERATION = {fold(name) for name in FEDERATION_KEYS}
 
 
-def canonical_name(name: str) -> str:
+def to_canonical_name(name: str) -> str:
     """Returns a condition key with AWS's upper and lower case, for example `aws:SourceIp` for `aws:sourceip`.
 
     Returns unknown names unchanged.
@@ -133,7 +133,7 @@ def canonical_name(name: str) -> str:
     return _NAMES.get(fold(name), name)
 
 
-def lower_case_keys(context: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, ...]]:
+def fold_keys(context: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, ...]]:
     """Returns `context` with its keys in lower case. Merges the values of keys that differ only in case."""
     folded: dict[str, tuple[str, ...]] = {}
     for name, values in context.items():
@@ -156,7 +156,7 @@ def find_case_duplicates(names: Iterable[str]) -> tuple[str, str] | None:
     return None
 
 
-def permission_key_problem(key: str) -> str | None:
+def find_permission_key_problem(key: str) -> str | None:
     """Returns an error message if a permission policy cannot use `key`, otherwise None."""
     name = fold(key)
     if name in _NAMES or any(_is_in_family(name, fold(family)) for family in FAMILIES):
@@ -165,7 +165,7 @@ def permission_key_problem(key: str) -> str | None:
     return f"condition key {key!r} is unknown, and no request would contain it; expected one of {expected}"
 
 
-def trust_key_problem(key: str, issuers: Sequence[str]) -> str | None:
+def find_trust_key_problem(key: str, issuers: Sequence[str]) -> str | None:
     """Returns an error message if a trust policy cannot use `key`, otherwise None.
 
     `issuers` are the issuers that the policy trusts, as they appear in condition keys.

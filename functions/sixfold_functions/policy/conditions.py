@@ -17,7 +17,7 @@ from decimal import Decimal, InvalidOperation
 from typing import NamedTuple
 
 from sixfold_functions.policy import condition_keys, wildcards
-from sixfold_functions.policy.wildcards import like
+from sixfold_functions.policy.wildcards import matches
 
 Context = Mapping[str, Sequence[str]]
 """Condition keys of a request, with their values."""
@@ -41,7 +41,7 @@ def _parse_number(text: str) -> Decimal:
     return number if number.is_finite() else Decimal("NaN")
 
 
-def _numeric_test(compare: Callable[[Decimal, Decimal], bool]) -> Test:
+def _build_numeric_test(compare: Callable[[Decimal, Decimal], bool]) -> Test:
     def test(value: str, expected: str) -> bool:
         left, right = _parse_number(value), _parse_number(expected)
         return not (left.is_nan() or right.is_nan()) and compare(left, right)
@@ -61,7 +61,7 @@ def _parse_time(text: str) -> float | None:
         return None
 
 
-def _date_test(compare: Callable[[float, float], bool]) -> Test:
+def _build_date_test(compare: Callable[[float, float], bool]) -> Test:
     def test(value: str, expected: str) -> bool:
         left, right = _parse_time(value), _parse_time(expected)
         return left is not None and right is not None and compare(left, right)
@@ -76,7 +76,7 @@ def _parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network |
         return None
 
 
-def _in_network(value: str, expected: str) -> bool:
+def _is_in_network(value: str, expected: str) -> bool:
     network = _parse_network(expected)
     try:
         address = ipaddress.ip_address(value)
@@ -92,10 +92,10 @@ def _split_arn(text: str) -> Sequence[str] | None:
     return parts if len(parts) == ARN_PARTS and parts[0] == "arn" else None
 
 
-def _same_arn(value: str, expected: str) -> bool:
+def _matches_arn(value: str, expected: str) -> bool:
     """Compares ARNs part by part, so that `*` in one part does not match into the next."""
     left, right = _split_arn(value), _split_arn(expected)
-    return left is not None and right is not None and all(map(like, left, right))
+    return left is not None and right is not None and all(map(matches, left, right))
 
 
 def _equals(value: str, expected: str) -> bool:
@@ -106,7 +106,7 @@ def _equals_ignore_case(value: str, expected: str) -> bool:
     return value.casefold() == expected.casefold()
 
 
-def _same_bool(value: str, expected: str) -> bool:
+def _is_same_bool(value: str, expected: str) -> bool:
     return value.lower() in ("true", "false") and value.lower() == expected.lower()
 
 
@@ -115,27 +115,27 @@ OPERATORS: Mapping[str, Operator] = {
     "StringNotEquals": Operator(_equals, negated=True),
     "StringEqualsIgnoreCase": Operator(_equals_ignore_case),
     "StringNotEqualsIgnoreCase": Operator(_equals_ignore_case, negated=True),
-    "StringLike": Operator(like),
-    "StringNotLike": Operator(like, negated=True),
-    "Bool": Operator(_same_bool),
-    "ArnEquals": Operator(_same_arn),
-    "ArnNotEquals": Operator(_same_arn, negated=True),
-    "ArnLike": Operator(_same_arn),
-    "ArnNotLike": Operator(_same_arn, negated=True),
-    "IpAddress": Operator(_in_network),
-    "NotIpAddress": Operator(_in_network, negated=True),
-    "DateEquals": Operator(_date_test(lambda left, right: left == right)),
-    "DateNotEquals": Operator(_date_test(lambda left, right: left == right), negated=True),
-    "DateLessThan": Operator(_date_test(lambda left, right: left < right)),
-    "DateLessThanEquals": Operator(_date_test(lambda left, right: left <= right)),
-    "DateGreaterThan": Operator(_date_test(lambda left, right: left > right)),
-    "DateGreaterThanEquals": Operator(_date_test(lambda left, right: left >= right)),
-    "NumericEquals": Operator(_numeric_test(lambda left, right: left == right)),
-    "NumericNotEquals": Operator(_numeric_test(lambda left, right: left == right), negated=True),
-    "NumericLessThan": Operator(_numeric_test(lambda left, right: left < right)),
-    "NumericLessThanEquals": Operator(_numeric_test(lambda left, right: left <= right)),
-    "NumericGreaterThan": Operator(_numeric_test(lambda left, right: left > right)),
-    "NumericGreaterThanEquals": Operator(_numeric_test(lambda left, right: left >= right)),
+    "StringLike": Operator(matches),
+    "StringNotLike": Operator(matches, negated=True),
+    "Bool": Operator(_is_same_bool),
+    "ArnEquals": Operator(_matches_arn),
+    "ArnNotEquals": Operator(_matches_arn, negated=True),
+    "ArnLike": Operator(_matches_arn),
+    "ArnNotLike": Operator(_matches_arn, negated=True),
+    "IpAddress": Operator(_is_in_network),
+    "NotIpAddress": Operator(_is_in_network, negated=True),
+    "DateEquals": Operator(_build_date_test(lambda left, right: left == right)),
+    "DateNotEquals": Operator(_build_date_test(lambda left, right: left == right), negated=True),
+    "DateLessThan": Operator(_build_date_test(lambda left, right: left < right)),
+    "DateLessThanEquals": Operator(_build_date_test(lambda left, right: left <= right)),
+    "DateGreaterThan": Operator(_build_date_test(lambda left, right: left > right)),
+    "DateGreaterThanEquals": Operator(_build_date_test(lambda left, right: left >= right)),
+    "NumericEquals": Operator(_build_numeric_test(lambda left, right: left == right)),
+    "NumericNotEquals": Operator(_build_numeric_test(lambda left, right: left == right), negated=True),
+    "NumericLessThan": Operator(_build_numeric_test(lambda left, right: left < right)),
+    "NumericLessThanEquals": Operator(_build_numeric_test(lambda left, right: left <= right)),
+    "NumericGreaterThan": Operator(_build_numeric_test(lambda left, right: left > right)),
+    "NumericGreaterThanEquals": Operator(_build_numeric_test(lambda left, right: left >= right)),
 }
 
 ARN_PARTS = 6

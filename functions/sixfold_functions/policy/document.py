@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 from sixfold_functions.policy import condition_keys, conditions, wildcards
 from sixfold_functions.policy.conditions import Condition, Context, split
-from sixfold_functions.policy.wildcards import like
+from sixfold_functions.policy.wildcards import matches
 
 DOCUMENT_CHARS_MAX = 10_240
 """The same limit as AWS's for the inline policies of a role."""
@@ -103,7 +103,7 @@ class Verdict(NamedTuple):
     explicit: bool = False
     """Whether a Deny statement matched. Without one, a request is denied because no statement allows it."""
 
-    def rejection(self, action: str) -> str:
+    def format_rejection(self, action: str) -> str:
         """Returns why the request is denied, worded like AWS's error messages."""
         if self.explicit:
             return f"with an explicit deny in {'an' if self.source[0] in 'aeiou' else 'a'} {self.source}"
@@ -116,12 +116,12 @@ def evaluate(policies: Iterable[Policy], request: Request) -> Verdict:
     context: Context | None = None
     for number, statement in enumerate(policy_statement for policy in policies for policy_statement in policy):
         if statement.variables is not None:
-            context = condition_keys.lower_case_keys(request.context) if context is None else context
+            context = condition_keys.fold_keys(request.context) if context is None else context
             statement = resolve_statement(statement, context)
         if not _applies_to(statement, request):
             continue
         if statement.conditions:
-            context = condition_keys.lower_case_keys(request.context) if context is None else context
+            context = condition_keys.fold_keys(request.context) if context is None else context
             if not all(conditions.evaluate(condition, context) for condition in statement.conditions):
                 continue
         name = statement.sid or f"statement {number}"
@@ -144,8 +144,8 @@ def resolve_statement(statement: Statement, context: Context) -> Statement:
 
 def _applies_to(statement: Statement, request: Request) -> bool:
     """Returns whether a statement's action, resource and principal match. Its conditions are not checked."""
-    action = any(like(request.action, pattern, ignore_case=True) for pattern in statement.actions)
-    resource = any(like(request.resource, pattern) for pattern in statement.resources)
+    action = any(matches(request.action, pattern, ignore_case=True) for pattern in statement.actions)
+    resource = any(matches(request.resource, pattern) for pattern in statement.resources)
     return (
         action is not statement.negated_actions
         and (not statement.resources or resource is not statement.negated_resources)
@@ -218,7 +218,7 @@ def parse_iam_policy(text: str) -> Policy:
 def parse(text: str) -> Policy:
     """Parses a policy document of any kind. Raises MalformedPolicyError."""
     try:
-        document = json.loads(text, object_pairs_hook=_no_duplicates)
+        document = json.loads(text, object_pairs_hook=_reject_duplicates)
     except (ValueError, RecursionError) as error:
         raise MalformedPolicyError(f"the policy is not valid JSON: {error}") from error
     if not isinstance(document, dict) or set(document) - {"Version", "Id", "Statement"}:
@@ -237,7 +237,7 @@ def parse(text: str) -> Policy:
     return policy
 
 
-def _no_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = dict(pairs)
     if len(members) != len(pairs):
         raise ValueError("an object contains the same key twice; remove one")
@@ -271,15 +271,15 @@ def _parse_statement(number: int, raw: Any) -> Statement:
         negated_resources="NotResource" in raw,
         principals=_parse_principals(number, raw["Principal"]) if "Principal" in raw else (),
         conditions=lines,
-        variables=_variables(number, (*resources, *(value for condition in lines for value in condition.values))),
+        variables=_parse_variables(number, (*resources, *(value for condition in lines for value in condition.values))),
     )
 
 
-def _variables(number: int, texts: Iterable[str]) -> tuple[str, ...] | None:
+def _parse_variables(number: int, texts: Iterable[str]) -> tuple[str, ...] | None:
     with_variables = [text for text in texts if "${" in text]
     try:
         return (
-            tuple(dict.fromkeys(name for text in with_variables for name in variable_names(text)))
+            tuple(dict.fromkeys(name for text in with_variables for name in parse_variable_names(text)))
             if with_variables
             else None
         )
@@ -327,7 +327,7 @@ def _parse_conditions(number: int, raw: Any) -> Iterable[Condition]:
             raise malformed_error(number, f"Condition.{operator}: expected an object of keys and values")
         for key, raw_values in lines.items():
             values = [
-                _scalar(number, operator, raw_value)
+                _parse_scalar(number, operator, raw_value)
                 for raw_value in (raw_values if isinstance(raw_values, list) else [raw_values])
             ]
             allows_variables = takes_variables(Condition(operator, key, ()))
@@ -339,7 +339,7 @@ def _parse_conditions(number: int, raw: Any) -> Iterable[Condition]:
             yield line
 
 
-def _scalar(number: int, operator: str, value: Any) -> str:
+def _parse_scalar(number: int, operator: str, value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str | int | float):
@@ -370,14 +370,14 @@ def _check_can_apply(number: int, statement: Statement) -> None:
                 number, f"Action is {action!r}, expected * or SERVICE:OPERATION, for example kms:Decrypt or kms:*"
             )
     for resource in statement.resources:
-        if expected := _expected_resource_format(resource):
+        if expected := _find_expected_resource_format(resource):
             raise malformed_error(number, f"Resource is {resource!r}, expected {expected}")
     for key in (*(condition.key for condition in statement.conditions), *(statement.variables or ())):
-        if problem := condition_keys.permission_key_problem(key):
+        if problem := condition_keys.find_permission_key_problem(key):
             raise malformed_error(number, problem)
 
 
-def _expected_resource_format(resource: str) -> str | None:
+def _find_expected_resource_format(resource: str) -> str | None:
     """Validates the `Resource` of a statement. Returns None if it is valid, otherwise the expected format."""
     if resource == "*":
         return None
@@ -402,7 +402,7 @@ _WILD = re.compile(r"[*?]")
 _SERVICE = re.compile(r"[a-z0-9.-]{1,128}")
 
 
-def principal_problem(principal: Principal) -> str | None:
+def find_principal_problem(principal: Principal) -> str | None:
     """Validates the name of a principal in a policy. Returns an error message, or None if the name is valid."""
     if principal == EVERYONE:
         return None
@@ -474,7 +474,7 @@ _VARIABLE_FORM = re.compile(r"([^\s',]+)(?:\s*,\s*'([^']*)')?")
 _LITERALS = ("*", "?", "$")
 
 
-def variable_names(text: str) -> list[str]:
+def parse_variable_names(text: str) -> list[str]:
     """Returns the condition keys that the variables in `text` use. Raises ValueError for a syntax error."""
     names = []
     for variable in _VARIABLE.findall(text):

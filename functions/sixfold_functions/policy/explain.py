@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from sixfold_functions.policy import condition_keys, conditions
 from sixfold_functions.policy.document import EVERYONE, Effect, Policy, Request, Statement, resolve_statement
-from sixfold_functions.policy.wildcards import like
+from sixfold_functions.policy.wildcards import matches
 
 LISTED_VALUES_MAX = 5
 """Maximum number of values of a list to show."""
@@ -31,7 +31,7 @@ class Finding(NamedTuple):
 
 def evaluate_statements(policies: Iterable[tuple[str, Policy]], request: Request) -> list[Finding]:
     """Evaluates each statement of the policies, which are given as (name, policy)."""
-    folded = request._replace(context=condition_keys.lower_case_keys(request.context))
+    folded = request._replace(context=condition_keys.fold_keys(request.context))
     return [
         Finding(source, statement.sid or f"statement {number}", statement.effect.value, not misses, misses)
         for source, policy in policies
@@ -50,10 +50,10 @@ def decide(findings: Iterable[Finding]) -> str:
 
 def _describe_mismatches(statement: Statement, request: Request) -> Iterator[str]:
     statement = resolve_statement(statement, request.context)
-    action = any(like(request.action, pattern, ignore_case=True) for pattern in statement.actions)
+    action = any(matches(request.action, pattern, ignore_case=True) for pattern in statement.actions)
     if action is statement.negated_actions:
         yield f"its {'NotAction' if action else 'Action'} is {_format_values(statement.actions)}"
-    resource = any(like(request.resource, pattern) for pattern in statement.resources)
+    resource = any(matches(request.resource, pattern) for pattern in statement.resources)
     if statement.resources and resource is statement.negated_resources:
         yield f"its {'NotResource' if resource else 'Resource'} is {_format_values(statement.resources)}"
     principals = statement.principals
@@ -72,9 +72,9 @@ def _describe_mismatches(statement: Statement, request: Request) -> Iterator[str
             )
 
 
-def missing_keys(policies: Iterable[tuple[str, Policy]], request: Request) -> list[str]:
+def find_missing_keys(policies: Iterable[tuple[str, Policy]], request: Request) -> list[str]:
     """Returns the condition keys that the policies use but the request does not have."""
-    context = condition_keys.lower_case_keys(request.context)
+    context = condition_keys.fold_keys(request.context)
     statements = [statement for _, policy in policies for statement in policy]
     used_keys = {line.key for statement in statements for line in statement.conditions} | {
         name for statement in statements for name in statement.variables or ()
@@ -84,5 +84,5 @@ def missing_keys(policies: Iterable[tuple[str, Policy]], request: Request) -> li
 
 def _format_values(values: Iterable[str]) -> str:
     texts = list(values)
-    more = f" and {len(texts) - LISTED_VALUES_MAX} more" if len(texts) > LISTED_VALUES_MAX else ""
-    return " or ".join(texts[:LISTED_VALUES_MAX]) + more
+    suffix = f" and {len(texts) - LISTED_VALUES_MAX} more" if len(texts) > LISTED_VALUES_MAX else ""
+    return " or ".join(texts[:LISTED_VALUES_MAX]) + suffix

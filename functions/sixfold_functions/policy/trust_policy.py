@@ -78,14 +78,16 @@ def _check_federated(number: int, statement: Statement) -> None:
     issuers = [principal.name for principal in statement.principals]
     _check_actions(number, statement, WEB_IDENTITY)
     for condition in statement.conditions:
-        if problem := condition_keys.trust_key_problem(condition.key, [issuer_key(issuer) for issuer in issuers]):
+        if problem := condition_keys.find_trust_key_problem(
+            condition.key, [to_issuer_key(issuer) for issuer in issuers]
+        ):
             raise malformed_error(number, problem)
     for issuer in issuers if statement.effect is Effect.ALLOW else ():
         if not _pins_subject(statement, issuer):
             raise malformed_error(
                 number,
                 f"the statement trusts every token of {issuer}; restrict the subjects: "
-                f'add "Condition": {{"StringEquals": {{"{issuer_key(issuer)}:sub": "…"}}}}',
+                f'add "Condition": {{"StringEquals": {{"{to_issuer_key(issuer)}:sub": "…"}}}}',
             )
 
 
@@ -94,7 +96,7 @@ def _check_principals(number: int, statement: Statement) -> None:
     for principal in statement.principals:
         _check_principal(number, statement, principal)
     for condition in statement.conditions:
-        if problem := condition_keys.permission_key_problem(condition.key):
+        if problem := condition_keys.find_permission_key_problem(condition.key):
             raise malformed_error(number, problem)
 
 
@@ -104,7 +106,7 @@ def _check_principal(number: int, statement: Statement, principal: Principal) ->
             raise malformed_error(
                 number, 'Principal "*" without a Condition trusts everyone; use ARNs, or add a Condition'
             )
-    elif problem := document.principal_problem(principal):
+    elif problem := document.find_principal_problem(principal):
         raise malformed_error(number, problem)
 
 
@@ -114,7 +116,7 @@ def _check_actions(number: int, statement: Statement, action: str) -> None:
         raise malformed_error(number, f"Action is {list(statement.actions)}, expected {', '.join(allowed)}")
 
 
-def issuer_key(issuer: str) -> str:
+def to_issuer_key(issuer: str) -> str:
     """Returns an issuer's name in condition keys: its URL without `https://`."""
     return issuer.removeprefix("https://")
 
@@ -123,7 +125,7 @@ _ANY = "ForAnyValue:"
 """Restricts a key with one value like the operator without it."""
 
 
-def names_its_pipelines(policy: Policy) -> bool:
+def restricts_pipelines(policy: Policy) -> bool:
     """Returns whether the trust policy limits which pipelines may assume the role.
 
     Each Allow statement that trusts pipelines must have a condition on `aws:SourceArn`.
@@ -146,7 +148,7 @@ def _pins_pipeline(statement: Statement) -> bool:
 
 
 def _pins_subject(statement: Statement, issuer: str) -> bool:
-    subject = condition_keys.fold(f"{issuer_key(issuer)}:sub")
+    subject = condition_keys.fold(f"{to_issuer_key(issuer)}:sub")
     return any(
         condition_keys.fold(condition.key) == subject
         and condition.operator.removeprefix(_ANY) in conditions.POSITIVE_STRINGS

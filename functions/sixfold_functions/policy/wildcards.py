@@ -26,7 +26,7 @@ class PatternPart(NamedTuple):
 class ResolvedPattern(str):
     """A wildcard pattern in which some `*` and `?` are literal characters, not wildcards.
 
-    The function `like` uses the attribute `parts`. Operators such as `StringEquals` use the string itself.
+    The function `matches` uses the attribute `parts`. Operators such as `StringEquals` use the string itself.
     """
 
     parts: tuple[PatternPart, ...]
@@ -78,7 +78,7 @@ def _parse(pattern: str) -> tuple[PatternPart, ...]:
     )
 
 
-def like(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
+def matches(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
     """Returns whether `pattern` matches the whole `value`.
 
     The parts between two `*` are searched from left to right, without backtracking.
@@ -135,7 +135,7 @@ def _find(part: PatternPart, value: str, start: int, end: int) -> int:
 _PATH_PIECE = re.compile(r"\*\*/|\*\*|.", re.DOTALL)
 
 
-def path_like(path: str, pattern: str) -> bool:
+def matches_path(path: str, pattern: str) -> bool:
     """Returns whether `pattern` matches the whole `path`. `*` and `?` do not match `/`; `**` does.
 
     The algorithm needs no backtracking. It keeps all partial matches in one integer, where bit n means that the pattern
@@ -147,7 +147,7 @@ def path_like(path: str, pattern: str) -> bool:
     slashes = positions.get("/", 0)
     names = (1 << len(path)) - 1 ^ slashes
     ends = 1
-    for piece in _path_pieces(pattern):
+    for piece in _split_path_pattern(pattern):
         from_first = -(ends & -ends)
         if piece == "**/":
             ends |= (slashes & from_first) << 1
@@ -163,5 +163,5 @@ def path_like(path: str, pattern: str) -> bool:
 
 
 @functools.lru_cache(maxsize=PARSED_MAX)
-def _path_pieces(pattern: str) -> list[str]:
+def _split_path_pattern(pattern: str) -> list[str]:
     return _PATH_PIECE.findall(pattern)

@@ -28,7 +28,7 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
 
     Raises FormatError if the file is protected in an unknown way, and RootKeyError if it is damaged.
     """
-    path = root_key.file_path(data_dir)
+    path = root_key.get_file_path(data_dir)
     try:
         head = msgspec.json.decode(path.read_bytes(), type=_Head)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -52,7 +52,7 @@ def problems(data_dir: Path) -> Iterator[Problem]:
             f"the root key {root_status.path} is missing, so nothing that it has encrypted can be read",
             "restore it from its backup before the next start, which would create a new one",
         )
-    elif unseal_secrets.marker_path(data_dir).exists():
+    elif unseal_secrets.get_marker_path(data_dir).exists():
         yield Problem("an operator has sealed the system, so no key and no role works", "sixfold kms unseal")
     else:
         if root_status.seal != TokenSeal.kind:  # a token counts wrong PINs

@@ -159,17 +159,19 @@ def encode(seal: Seal, clear: PlaintextHeader, root: KeySet) -> bytes:
     `seal` encrypts the secrets. Raises SealedError if `seal` is locked.
     """
     content = _File(seal=seal.kind, facts=dict(seal.parameters()), clear=clear)
-    wrapped = seal.wrap(msgspec.json.encode(root), _aad(content))
+    wrapped = seal.wrap(msgspec.json.encode(root), _build_aad(content))
     return msgspec.json.encode(msgspec.structs.replace(content, wrapped=wrapped)) + b"\n"
 
 
 def decode(data: bytes) -> RootKeyFile:
     """Parses a root key file. Raises RootKeyError or msgspec.MsgspecError."""
     content = msgspec.json.decode(data, type=_File)
-    return RootKeyFile(seals.load_seal(content.seal, content.facts), content.clear, content.wrapped, _aad(content))
+    return RootKeyFile(
+        seals.load_seal(content.seal, content.facts), content.clear, content.wrapped, _build_aad(content)
+    )
 
 
-def _aad(content: _File) -> bytes:
+def _build_aad(content: _File) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(content, wrapped=b""), order="sorted")
 
 

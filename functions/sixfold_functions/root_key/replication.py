@@ -71,14 +71,14 @@ class _ZoneState(msgspec.Struct, frozen=True):
 # In the home zone.
 
 
-def other_zones(data_dir: Path) -> list[str]:
+def list_other_zones(data_dir: Path) -> list[str]:
     """Returns the names of the zones that copy their root key secrets from this zone."""
-    return sorted(path.name for path in _zones_dir(data_dir).glob("[!.]*"))
+    return sorted(path.name for path in _get_zones_dir(data_dir).glob("[!.]*"))
 
 
-def zones_behind(data_dir: Path, root: KeySet, by_ms: int) -> list[str]:
+def list_zones_behind(data_dir: Path, root: KeySet, by_ms: int) -> list[str]:
     """Returns the names of the zones that had not yet received the keys in `root` at the time `by_ms`."""
-    states = {zone: _read_zone_state(data_dir, zone) for zone in other_zones(data_dir)}
+    states = {zone: _read_zone_state(data_dir, zone) for zone in list_other_zones(data_dir)}
     return [zone for zone, state in states.items() if state.fingerprint != _fingerprint(root) or state.since_ms > by_ms]
 
 
@@ -101,7 +101,7 @@ def build_reply(data_dir: Path, secret: bytes, body: bytes, now_ms: int) -> byte
     with root_key.lock_file(data_dir):  # the key set must not change between the note and the reply
         document = root_key.load(data_dir)
         root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
-        path = _zones_dir(data_dir) / request_body.zone
+        path = _get_zones_dir(data_dir) / request_body.zone
         if not path.exists() or _read_zone_state(data_dir, request_body.zone).fingerprint != request_body.fingerprint:
             private_files.make_directory(path.parent)
             private_files.replace(path, msgspec.json.encode(_ZoneState(request_body.fingerprint, now_ms)))
@@ -110,13 +110,13 @@ def build_reply(data_dir: Path, secret: bytes, body: bytes, now_ms: int) -> byte
     return _sign(secret, _REPLY + body, _SUITE.encrypt(plaintext, recipient, info=_REPLY))
 
 
-def _zones_dir(data_dir: Path) -> Path:
-    return root_key.file_path(data_dir).with_name("zones")
+def _get_zones_dir(data_dir: Path) -> Path:
+    return root_key.get_file_path(data_dir).with_name("zones")
 
 
 def _read_zone_state(data_dir: Path, zone: str) -> _ZoneState:
     with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((_zones_dir(data_dir) / zone).read_bytes(), type=_ZoneState)
+        return msgspec.json.decode((_get_zones_dir(data_dir) / zone).read_bytes(), type=_ZoneState)
     return _ZoneState("", 0)
 
 
@@ -155,7 +155,7 @@ def store(data_dir: Path, secret: bytes, request: SyncRequest, body: bytes) -> b
     except (InvalidTag, msgspec.MsgspecError) as error:
         raise RejectedError(f"cannot read the reply of the home zone: {error}") from error
     with root_key.lock_file(data_dir):
-        changed = _update(data_dir, reply) if root_key.file_path(data_dir).exists() else _create(data_dir, reply)
+        changed = _update(data_dir, reply) if root_key.get_file_path(data_dir).exists() else _create(data_dir, reply)
         if not is_copy(data_dir):
             private_files.write_new(_copy_marker_path(data_dir), b"")
             changed = True
@@ -184,13 +184,13 @@ def _reject_sealed(reply: _Reply, command: str) -> None:
 
 
 def _update(data_dir: Path, reply: _Reply) -> bool:
-    path, document = root_key.file_path(data_dir), root_key.load(data_dir)
+    path, document = root_key.get_file_path(data_dir), root_key.load(data_dir)
     local = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
     if local == reply.root:
         return False
     if document.seal.kind == KeyFileSeal.kind:
         _reject_sealed(reply, "rotate-root --seal KIND")
-    if local.id != reply.root.id and not is_copy(data_dir) and not other_zones(data_dir):
+    if local.id != reply.root.id and not is_copy(data_dir) and not list_other_zones(data_dir):
         # It is from `sixfold kms init`, or from a system that used this directory before and may need it again.
         private_files.write_new(path.with_name(f"root.{local.id}"), path.read_bytes())
     elif not _is_successor(reply.root, local):
@@ -214,7 +214,7 @@ def _is_successor(later: KeySet, earlier: KeySet) -> bool:
 
 
 def _copy_marker_path(data_dir: Path) -> Path:
-    return root_key.file_path(data_dir).with_name("copy")
+    return root_key.get_file_path(data_dir).with_name("copy")
 
 
 def _fingerprint(root: KeySet) -> str:

@@ -27,7 +27,7 @@ from sixfold_functions.root_key.seals.key_file import KeyFileSeal
 from sixfold_functions.root_key.seals.passphrase import Cost as Cost
 from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
 from sixfold_functions.root_key.seals.seal import RootKeyError as RootKeyError
-from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret, root_key_errors
+from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret, translate_file_errors
 from sixfold_functions.root_key.seals.seal import SealedError as SealedError
 
 PASSPHRASE_FILE = "SIXFOLD_KMS_PASSPHRASE_FILE"  # noqa: S105 (the name of a variable that holds a path)
@@ -60,14 +60,14 @@ class RootKeyStatus(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
 
 
-def file_path(data_dir: Path) -> Path:
+def get_file_path(data_dir: Path) -> Path:
     """Returns the path of the root key file."""
     return data_dir / "kms" / "root"
 
 
 def read_status(data_dir: Path) -> RootKeyStatus:
     """Returns the state of the root key, without decrypting the key."""
-    path = file_path(data_dir)
+    path = get_file_path(data_dir)
     try:
         if not _exists(path):
             return RootKeyStatus(path=str(path), exists=False)
@@ -99,13 +99,13 @@ def create(
     The file is protected by `seal`, which must be open. Without `seal`, it is protected by `passphrase`. Without both,
     it is unprotected. Raises RootKeyExistsError, or RootKeyError if the file cannot be written.
     """
-    path = file_path(data_dir)
+    path = get_file_path(data_dir)
     if seal is None and passphrase is not None:
         seal = PassphraseSeal.new(passphrase, cost)
     elif seal is None:
         seal = KeyFileSeal.new()
         seal.open(UnsealSecret())
-    with root_key_errors():
+    with translate_file_errors():
         private_files.make_directory(path.parent)
         if not private_files.write_new(path, file_format.encode_initial(seal)):
             raise RootKeyExistsError(f"{path} already exists; nothing was changed")
@@ -114,16 +114,16 @@ def create(
 
 def reject_existing(data_dir: Path) -> None:
     """Raises RootKeyExistsError if there is a root key."""
-    if _exists(file_path(data_dir)):
-        raise RootKeyExistsError(f"{file_path(data_dir)} already exists; nothing was changed")
+    if _exists(get_file_path(data_dir)):
+        raise RootKeyExistsError(f"{get_file_path(data_dir)} already exists; nothing was changed")
 
 
 def ensure(data_dir: Path) -> None:
     """Creates an unprotected root key file if there is none, and logs a warning. Raises RootKeyError."""
-    path = file_path(data_dir)
+    path = get_file_path(data_dir)
     if _exists(path):
         return
-    if zones.home_url():
+    if zones.get_home_url():
         raise SealedError("this zone has not received the root key from the home zone yet; see the log of kms.sync")
     try:
         create(data_dir)
@@ -154,14 +154,14 @@ def decrypt_file(data_dir: Path, document: RootKeyFile, secret: UnsealSecret) ->
 
     Raises RootKeyError if that fails, or if an operator has sealed the system.
     """
-    if unseal_secrets.marker_path(data_dir).exists():
+    if unseal_secrets.get_marker_path(data_dir).exists():
         raise SealedError("an operator sealed the system; unseal it with `sixfold kms unseal`")
     try:
         return document.decrypt(secret)
     except SealedError:
         raise
     except RootKeyError as error:
-        raise type(error)(f"{file_path(data_dir)}: {error}") from error
+        raise type(error)(f"{get_file_path(data_dir)}: {error}") from error
 
 
 def unseal_secret(data_dir: Path, *, include_stored: bool = True) -> UnsealSecret:
@@ -187,7 +187,7 @@ def read_passphrase(path: Path) -> str:
 def read_line(path: Path, description: str) -> str:
     """Reads a secret from a file with mode 0600. Raises RootKeyError. `description` names the secret in read errors."""
     try:
-        with root_key_errors():
+        with translate_file_errors():
             private_files.check(path)
         return path.read_text().rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
@@ -196,9 +196,9 @@ def read_line(path: Path, description: str) -> str:
 
 def load(data_dir: Path) -> RootKeyFile:
     """Reads and parses the root key file without decrypting it. Raises RootKeyError."""
-    path = file_path(data_dir)
+    path = get_file_path(data_dir)
     try:
-        with root_key_errors():
+        with translate_file_errors():
             private_files.check(path)
         return file_format.decode(path.read_bytes())
     except FileNotFoundError as error:
@@ -231,8 +231,8 @@ def reseal(data_dir: Path, root: KeySet, clear: PlaintextHeader, seal: Seal) -> 
 
     The seal must be unlocked. Call this inside `with locked(data_dir)`. Raises RootKeyError.
     """
-    with root_key_errors():
-        private_files.replace(file_path(data_dir), file_format.encode(seal, clear, root), wipe=True)
+    with translate_file_errors():
+        private_files.replace(get_file_path(data_dir), file_format.encode(seal, clear, root), wipe=True)
 
 
 @contextlib.contextmanager
@@ -241,7 +241,7 @@ def lock_file(data_dir: Path) -> Iterator[None]:
 
     The lock is released if the process dies.
     """
-    path = file_path(data_dir).with_name("root.lock")
+    path = get_file_path(data_dir).with_name("root.lock")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         lock = FileLock(path)

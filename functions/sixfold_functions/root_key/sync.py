@@ -40,7 +40,7 @@ def route(process: Process) -> Route:
         body, now_ms = await request.body(), clocks.now_ms(process.clock)
         try:
             reply = await asyncio.to_thread(
-                lambda: replication.build_reply(process.data_dir, zones.secret(), body, now_ms)
+                lambda: replication.build_reply(process.data_dir, zones.read_secret(), body, now_ms)
             )
         except replication.RejectedError as error:
             raise Problem(403, str(error)) from error
@@ -57,11 +57,11 @@ async def run(process: Process) -> None:
 
     The service is ready as soon as this zone has a copy, even if the home zone does not respond now.
     """
-    if not zones.home_url():
+    if not zones.get_home_url():
         raise errors.UsageError(f"kms.sync runs outside the home zone; set {zones.HOME_URL}")
     vault.harden()
     log, last_error = structlog.get_logger(), ""
-    async with httpx.AsyncClient(base_url=zones.home_url(), timeout=TIMEOUT_S) as home:
+    async with httpx.AsyncClient(base_url=zones.get_home_url(), timeout=TIMEOUT_S) as home:
         while not process.stopping.is_set():
             try:
                 while await fetch(process, home):  # the next request tells the home zone that it is stored
@@ -82,8 +82,8 @@ async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
 
     Raises SixfoldError or httpx.HTTPError.
     """
-    data_dir, secret, now_ms = process.data_dir, zones.secret(), clocks.now_ms(process.clock)
-    request = await asyncio.to_thread(replication.build_request, data_dir, secret, zones.name(), now_ms)
+    data_dir, secret, now_ms = process.data_dir, zones.read_secret(), clocks.now_ms(process.clock)
+    request = await asyncio.to_thread(replication.build_request, data_dir, secret, zones.get_name(), now_ms)
     body = b""
     async with home.stream("POST", PATH, content=request.body) as response:
         async for chunk in response.aiter_raw():

@@ -17,24 +17,24 @@ from pathlib import Path
 
 from sixfold import platform
 from sixfold.files import private_files
-from sixfold_functions.root_key.seals.seal import RootKeyError, root_key_errors
+from sixfold_functions.root_key.seals.seal import RootKeyError, translate_file_errors
 
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 (a 0700 directory of the user's in it)
 """The preferred place. `$XDG_RUNTIME_DIR` differs between a login and a service of the same user."""
 
 
-def marker_path(data_dir: Path) -> Path:
+def get_marker_path(data_dir: Path) -> Path:
     """Returns the path of the file that marks the system as sealed, which means that nothing may open the root key."""
     return data_dir / "kms" / "sealed"
 
 
-def secret_path(data_dir: Path) -> Path:
+def get_secret_path(data_dir: Path) -> Path:
     """Returns the path of the file in which the secret that unlocks the root key is kept for other processes."""
-    return _paths(data_dir)[0]
+    return _list_paths(data_dir)[0]
 
 
-def _paths(data_dir: Path) -> list[Path]:
+def _list_paths(data_dir: Path) -> list[Path]:
     """Returns the places of the secret. The first is written; the second is read too."""
     bases = [Path(runtime)] if (runtime := os.environ.get("XDG_RUNTIME_DIR")) else []
     if not bases or _can_use_shared_memory():
@@ -48,7 +48,7 @@ def _can_use_shared_memory() -> bool:
     with contextlib.suppress(OSError):
         if (SHARED_MEMORY / f"sixfold-{os.geteuid()}").lstat().st_uid != os.geteuid():
             return False
-    return os.access(SHARED_MEMORY, os.W_OK) and _file_system(SHARED_MEMORY) in MEMORY_FILE_SYSTEMS
+    return os.access(SHARED_MEMORY, os.W_OK) and _describe_file_system(SHARED_MEMORY) in MEMORY_FILE_SYSTEMS
 
 
 def put(data_dir: Path, secret: bytes) -> None:
@@ -57,15 +57,15 @@ def put(data_dir: Path, secret: bytes) -> None:
     `secret` is the secret. Raises RootKeyError if the file's directory is on a disk.
     """
     make_directory(data_dir)
-    with root_key_errors():
-        private_files.replace(secret_path(data_dir), secret, wipe=True)
+    with translate_file_errors():
+        private_files.replace(get_secret_path(data_dir), secret, wipe=True)
 
 
 def make_directory(data_dir: Path) -> None:
     """Creates the directory for the secret. Raises RootKeyError if it is on a disk, or if others can access it."""
     platform.require_procfs("keeping the secret that unseals the root key")
-    path = secret_path(data_dir)
-    kind = _file_system(path.parent.parent)
+    path = get_secret_path(data_dir)
+    kind = _describe_file_system(path.parent.parent)
     if kind not in MEMORY_FILE_SYSTEMS:
         raise RootKeyError(
             f"{path.parent.parent} is on {kind}, expected a memory file system; set XDG_RUNTIME_DIR to a directory on tmpfs"
@@ -82,12 +82,12 @@ def read_secret(data_dir: Path) -> bytes:
 
     Raises RootKeyError if other users could have read or written the file.
     """
-    path = next(filter(os.path.exists, _paths(data_dir)), None)
+    path = next(filter(os.path.exists, _list_paths(data_dir)), None)
     if path is None:
         return b""
     try:
         _check_directory(path.parent)
-        with root_key_errors():
+        with translate_file_errors():
             private_files.check(path)
         return path.read_bytes()
     except OSError as error:
@@ -96,8 +96,8 @@ def read_secret(data_dir: Path) -> bytes:
 
 def drop(data_dir: Path) -> None:
     """Overwrites and deletes the secret that `sixfold kms unseal` has stored in memory."""
-    for path in filter(os.path.exists, _paths(data_dir)):
-        with root_key_errors():
+    for path in filter(os.path.exists, _list_paths(data_dir)):
+        with translate_file_errors():
             private_files.replace(path, b"", wipe=True)
         path.unlink(missing_ok=True)
 
@@ -110,5 +110,5 @@ def _check_directory(directory: Path) -> None:
         )
 
 
-def _file_system(directory: Path) -> str:
-    return platform.file_system_type(directory) or "an unknown file system"
+def _describe_file_system(directory: Path) -> str:
+    return platform.find_file_system_type(directory) or "an unknown file system"

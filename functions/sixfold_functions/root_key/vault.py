@@ -76,7 +76,7 @@ class Vault:
         self._clock = clock
         self._paths = [
             os.fspath(path(data_dir))
-            for path in (root_key.file_path, unseal_secrets.marker_path, unseal_secrets.secret_path)
+            for path in (root_key.get_file_path, unseal_secrets.get_marker_path, unseal_secrets.get_secret_path)
         ]
         self._checked_at_s = self._refreshed_s = float("-inf")
         self._keys: UnsealedKeys | root_key.RootKeyError = root_key.RootKeyError("the root key is not open yet")
@@ -93,14 +93,14 @@ class Vault:
         """The decrypted secrets of the root key file. Raises SealedError or RootKeyError if they are not available."""
         return self._get_keys().root
 
-    def session_keys(self) -> tuple[bytes, bytes]:
+    def get_session_keys(self) -> tuple[bytes, bytes]:
         """Returns (key that derives secret access keys, key that encrypts session tokens).
 
         Raises SealedError or RootKeyError if the root key is not available.
         """
         return self._get_keys().session_keys
 
-    def domain(self) -> DomainKeys:
+    def get_domain_keys(self) -> DomainKeys:
         """Returns the domain keys, which encrypt KMS key material.
 
         Raises SealedError or RootKeyError if they are not available.
@@ -151,7 +151,7 @@ class Vault:
             UnsealSecret(shared_secret=self._shared_secret) if is_same_seal else root_key.unseal_secret(self._data_dir)
         )
         root = root_key.decrypt_file(self._data_dir, document, secret)
-        self._shared_secret, self._seal_parameters = document.seal.shared_secret(), document.seal.parameters()
+        self._shared_secret, self._seal_parameters = document.seal.get_shared_secret(), document.seal.parameters()
         return root
 
     def watch(self) -> None:
@@ -167,7 +167,7 @@ class Vault:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(clocks.until_tick_s(asyncio.get_running_loop().time(), WATCH_S))
+            await asyncio.sleep(clocks.compute_tick_delay_s(asyncio.get_running_loop().time(), WATCH_S))
             failed = isinstance(self._keys, TokenUnavailableError)
             if self._read_stamps() != self._stamps or (
                 failed and self._clock.monotonic() - self._refreshed_s >= RETRY_S

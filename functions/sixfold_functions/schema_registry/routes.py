@@ -90,7 +90,7 @@ def look_up_version(
 
 def get_by_id(state: RegistryState, schema_id: str) -> SchemaRegistered:
     """Returns the schema with this id. Raises RejectedError if it does not exist."""
-    registered = state.schema(int(schema_id)) if schema_id.isdecimal() and len(schema_id) <= 10 else None
+    registered = state.find_schema(int(schema_id)) if schema_id.isdecimal() and len(schema_id) <= 10 else None
     if registered is None:
         raise errors.schema_not_found_error(schema_id)
     return registered
@@ -99,7 +99,7 @@ def get_by_id(state: RegistryState, schema_id: str) -> SchemaRegistered:
 def get_by_guid(state: RegistryState, guid: str) -> SchemaRegistered:
     """Returns the schema with this GUID. Raises RejectedError if it does not exist."""
     schema_id = state.find_id(guid.lower())
-    registered = state.schema(schema_id) if schema_id is not None else None
+    registered = state.find_schema(schema_id) if schema_id is not None else None
     if registered is None:
         raise errors.schema_not_found_error(guid)
     return registered
@@ -148,7 +148,7 @@ def get_level(state: RegistryState, subject: str, *, default: bool) -> dict[str,
     """
     if subject != GLOBAL and not default and not subject_rules.get_own_setting(state, subject, "compatibility"):
         raise errors.no_compatibility_error(subject)
-    return {"compatibilityLevel": state.level(subject).value}
+    return {"compatibilityLevel": state.resolve_level(subject).value}
 
 
 def get_mode(state: RegistryState, subject: str, *, default: bool) -> dict[str, Any]:
@@ -249,7 +249,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
             methods=tuple(handlers),
             body_bytes_max=2 * SCHEMA_BYTES_MAX,
         )
-        for path, handlers in api.paths().items()
+        for path, handlers in api.build_routes().items()
     ]
 
 
@@ -259,34 +259,38 @@ class _Api:
     def __init__(self, store: Store) -> None:
         self.store = store
 
-    def paths(self) -> Mapping[str, Mapping[str, Handler]]:
+    def build_routes(self) -> Mapping[str, Mapping[str, Handler]]:
         """Returns the handlers by path and method."""
         subject = "/subjects/{subject:path}"
         return {
             "/": {"GET": self.root},
-            "/subjects": {"GET": self.subjects},
-            f"{subject}/versions/{{version}}/schema": {"GET": self.version_schema},
-            f"{subject}/versions/{{version}}/referencedby": {"GET": self.referenced_by},
+            "/subjects": {"GET": self.list_subjects},
+            f"{subject}/versions/{{version}}/schema": {"GET": self.get_version_schema},
+            f"{subject}/versions/{{version}}/referencedby": {"GET": self.list_referenced_by},
             f"{subject}/versions/{{version}}": {"GET": self.version, "DELETE": self.delete_version},
             f"{subject}/versions": {"GET": self.versions, "POST": self.register},
             subject: {"POST": self.lookup, "DELETE": self.delete_subject},
             "/schemas": {"GET": self.schemas},
             "/schemas/types": {"GET": self.types},
-            "/schemas/ids/{id}": {"GET": self.schema},
-            "/schemas/ids/{id}/schema": {"GET": self.schema_text},
-            "/schemas/ids/{id}/subjects": {"GET": self.schema_subjects},
-            "/schemas/ids/{id}/versions": {"GET": self.schema_versions},
-            "/schemas/guids/{guid}": {"GET": self.schema_of_guid},
-            "/schemas/guids/{guid}/ids": {"GET": self.ids_of_guid},
-            f"/compatibility{subject}/versions/{{version}}": {"POST": self.compatible_with},
-            f"/compatibility{subject}/versions": {"POST": self.compatible},
-            "/config": {"GET": self.level, "PUT": self.set_level, "DELETE": self.unset_level},
-            "/config/{subject:path}": {"GET": self.level, "PUT": self.set_level, "DELETE": self.unset_level},
+            "/schemas/ids/{id}": {"GET": self.get_schema},
+            "/schemas/ids/{id}/schema": {"GET": self.get_schema_text},
+            "/schemas/ids/{id}/subjects": {"GET": self.list_schema_subjects},
+            "/schemas/ids/{id}/versions": {"GET": self.list_schema_versions},
+            "/schemas/guids/{guid}": {"GET": self.get_schema_by_guid},
+            "/schemas/guids/{guid}/ids": {"GET": self.list_ids_by_guid},
+            f"/compatibility{subject}/versions/{{version}}": {"POST": self.check_against_version},
+            f"/compatibility{subject}/versions": {"POST": self.check_against_subject},
+            "/config": {"GET": self.get_compatibility_level, "PUT": self.set_level, "DELETE": self.unset_level},
+            "/config/{subject:path}": {
+                "GET": self.get_compatibility_level,
+                "PUT": self.set_level,
+                "DELETE": self.unset_level,
+            },
             "/mode": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
             "/mode/{subject:path}": {"GET": self.mode, "PUT": self.set_mode, "DELETE": self.unset_mode},
-            "/contexts": {"GET": self.contexts},
-            "/v1/metadata/id": {"GET": self.metadata_id},
-            "/v1/metadata/version": {"GET": self.metadata_version},
+            "/contexts": {"GET": self.list_contexts},
+            "/v1/metadata/id": {"GET": self.get_metadata_id},
+            "/v1/metadata/version": {"GET": self.get_metadata_version},
         }
 
     async def root(self, _request: ApiRequest) -> Any:
@@ -295,16 +299,16 @@ class _Api:
     async def types(self, _request: ApiRequest) -> Any:
         return ["AVRO"]
 
-    async def contexts(self, _request: ApiRequest) -> Any:
+    async def list_contexts(self, _request: ApiRequest) -> Any:
         return ["."]
 
-    async def metadata_id(self, _request: ApiRequest) -> Any:
+    async def get_metadata_id(self, _request: ApiRequest) -> Any:
         return {"id": "sixfold", "scope": {"path": [], "clusters": {"schema-registry-cluster": "sixfold"}}}
 
-    async def metadata_version(self, _request: ApiRequest) -> Any:
+    async def get_metadata_version(self, _request: ApiRequest) -> Any:
         return {"version": API_VERSION, "commitId": ""}
 
-    async def subjects(self, request: ApiRequest) -> Any:
+    async def list_subjects(self, request: ApiRequest) -> Any:
         names = list_subjects(
             await self.store.read(),
             request.get_text("subjectPrefix").removeprefix(":*:"),
@@ -329,11 +333,11 @@ class _Api:
         )
         return format_version(state, subject, subject_version)
 
-    async def version_schema(self, request: ApiRequest) -> Any:
+    async def get_version_schema(self, request: ApiRequest) -> Any:
         body = await self.version(request)
         return Response(body["schema"], media_type=CONTENT_TYPE)
 
-    async def referenced_by(self, request: ApiRequest) -> Any:
+    async def list_referenced_by(self, request: ApiRequest) -> Any:
         await self.version(request)
         return []
 
@@ -374,30 +378,30 @@ class _Api:
         )
         return paginate(versions, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
 
-    async def schema(self, request: ApiRequest) -> Any:
+    async def get_schema(self, request: ApiRequest) -> Any:
         return format_schema(get_by_id(await self.store.read(), request.get_path_param("id")))
 
-    async def schema_text(self, request: ApiRequest) -> Any:
+    async def get_schema_text(self, request: ApiRequest) -> Any:
         registered = get_by_id(await self.store.read(), request.get_path_param("id"))
         return Response(registered.schema, media_type=CONTENT_TYPE)
 
-    async def schema_subjects(self, request: ApiRequest) -> Any:
-        return list(dict.fromkeys(use["subject"] for use in await self.schema_versions(request)))
+    async def list_schema_subjects(self, request: ApiRequest) -> Any:
+        return list(dict.fromkeys(use["subject"] for use in await self.list_schema_versions(request)))
 
-    async def schema_versions(self, request: ApiRequest) -> Any:
+    async def list_schema_versions(self, request: ApiRequest) -> Any:
         state = await self.store.read()
         registered = get_by_id(state, request.get_path_param("id"))
         uses = state.uses(registered.schema_id, deleted=request.get_flag("deleted"))
         return [{"subject": subject, "version": version} for subject, version in uses]
 
-    async def schema_of_guid(self, request: ApiRequest) -> Any:
+    async def get_schema_by_guid(self, request: ApiRequest) -> Any:
         return format_schema(get_by_guid(await self.store.read(), request.get_path_param("guid")))
 
-    async def ids_of_guid(self, request: ApiRequest) -> Any:
+    async def list_ids_by_guid(self, request: ApiRequest) -> Any:
         registered = get_by_guid(await self.store.read(), request.get_path_param("guid"))
         return [{"context": ".", "id": registered.schema_id}]
 
-    async def compatible_with(self, request: ApiRequest) -> Any:
+    async def check_against_version(self, request: ApiRequest) -> Any:
         candidate, state, subject = (
             subject_rules.parse_schema(request.body),
             await self.store.read(),
@@ -406,13 +410,13 @@ class _Api:
         against = [subject_rules.get_version(state, subject, request.get_path_param("version"))]
         return check_compatibility(state, subject, candidate, against, verbose=request.get_flag("verbose"))
 
-    async def compatible(self, request: ApiRequest) -> Any:
+    async def check_against_subject(self, request: ApiRequest) -> Any:
         candidate, state = subject_rules.parse_schema(request.body), await self.store.read()
         return check_compatibility(
             state, request.get_path_param("subject"), candidate, None, verbose=request.get_flag("verbose")
         )
 
-    async def level(self, request: ApiRequest) -> Any:
+    async def get_compatibility_level(self, request: ApiRequest) -> Any:
         return get_level(
             await self.store.read(), request.get_path_param("subject"), default=request.get_flag("defaultToGlobal")
         )
@@ -455,7 +459,7 @@ class Store:
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
         self._state = RegistryState()
-        self._view = process.topic_view(TOPIC, self._state.apply)
+        self._view = process.create_topic_view(TOPIC, self._state.apply)
         self._publisher = publisher.Publisher(process.require_bus(), source="/registry", clock=process.clock)
         self._write_lock = asyncio.Lock()
 

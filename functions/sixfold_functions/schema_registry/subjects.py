@@ -88,7 +88,7 @@ class RegistryState:
         """Returns the id of the schema with this GUID, also if it is deleted."""
         return self._ids.get(guid)
 
-    def schema(self, schema_id: int) -> SchemaRegistered | None:
+    def find_schema(self, schema_id: int) -> SchemaRegistered | None:
         """Returns the schema with this id, or None if it does not exist or was permanently deleted."""
         schema = self.schemas.get(schema_id)
         return schema if schema is not None and schema.schema else None
@@ -106,7 +106,7 @@ class RegistryState:
         """Returns the names of all subjects with versions. With `deleted`, includes soft-deleted ones."""
         return sorted(name for name in self.subjects if self.versions(name, deleted=deleted))
 
-    def level(self, subject: str) -> Level:
+    def resolve_level(self, subject: str) -> Level:
         """Returns the compatibility level that applies to a subject: its own, or else the global one."""
         for name in (subject, GLOBAL):
             subject_state = self.subjects.get(name)
@@ -119,10 +119,10 @@ class RegistryState:
 
         The global mode READONLY_OVERRIDE also applies to subjects with their own mode.
         """
-        own, common = (
+        subject_setting, common = (
             subject_state.mode if (subject_state := self.subjects.get(name)) else "" for name in (subject, GLOBAL)
         )
-        return common if common == "READONLY_OVERRIDE" else own or common or MODE_DEFAULT
+        return common if common == "READONLY_OVERRIDE" else subject_setting or common or MODE_DEFAULT
 
     def uses(self, schema_id: int, *, deleted: bool = False) -> list[tuple[str, int]]:
         """Returns the (subject, version number) pairs that use the schema. `deleted` includes deleted versions."""
@@ -191,7 +191,12 @@ def parse_schema(body: Mapping[str, Any]) -> RegisterRequest:
     # Confluent's clients send -1 and 0 for "none".
     schema_id, version = (number if number is not None and number > 0 else None for number in requested)
     return RegisterRequest(
-        schema, canonical_text, str(canonical.guid(canonical_text)), avro.fingerprint(schema), schema_id, version
+        schema,
+        canonical_text,
+        str(canonical.compute_guid(canonical_text)),
+        avro.fingerprint(schema),
+        schema_id,
+        version,
     )
 
 
@@ -203,8 +208,8 @@ def register(state: RegistryState, subject: str, candidate: RegisterRequest, now
         return _import(state, subject, candidate, now_ms)
     existing = find(state, subject, candidate)
     if existing is not None and candidate.schema_id in (None, existing.schema_id):
-        return Decision((), existing_response(state, existing))
-    if candidate.schema_id is not None or candidate.version not in (None, _next_version(state, subject)):
+        return Decision((), format_existing_response(state, existing))
+    if candidate.schema_id is not None or candidate.version not in (None, _compute_next_version(state, subject)):
         raise errors.not_permitted_error(
             f"Subject {subject} is not in import mode: the registry chooses ids and versions"
         )
@@ -213,7 +218,7 @@ def register(state: RegistryState, subject: str, candidate: RegisterRequest, now
     reasons = find_violations(state, subject, candidate)
     if reasons:
         raise errors.incompatible_error(subject, reasons)
-    return _add(state, subject, candidate, _assign_id(state, candidate), _next_version(state, subject), now_ms)
+    return _add(state, subject, candidate, _assign_id(state, candidate), _compute_next_version(state, subject), now_ms)
 
 
 def _import(state: RegistryState, subject: str, candidate: RegisterRequest, now_ms: int) -> Decision:
@@ -222,11 +227,11 @@ def _import(state: RegistryState, subject: str, candidate: RegisterRequest, now_
     holder = state.schemas.get(candidate.schema_id)
     if holder is not None and holder.guid != candidate.guid:
         raise errors.not_permitted_error(f"Overwrite new schema with id {candidate.schema_id} is not permitted.")
-    version = candidate.version or _next_version(state, subject)
+    version = candidate.version or _compute_next_version(state, subject)
     for subject_version in state.versions(subject, deleted=True):
         if subject_version.version == version:
             if subject_version.schema_id == candidate.schema_id:
-                return Decision((), existing_response(state, subject_version))
+                return Decision((), format_existing_response(state, subject_version))
             raise errors.not_permitted_error(f"Subject {subject} already has a version {version} with another schema")
     return _add(state, subject, candidate, candidate.schema_id, version, now_ms)
 
@@ -238,7 +243,7 @@ def _add(
     versions = sorted(
         [*state.versions(subject, deleted=True), new_version], key=lambda subject_version: subject_version.version
     )
-    change, existing = build_change(state, subject, now_ms, versions=versions), state.schema(schema_id)
+    change, existing = build_change(state, subject, now_ms, versions=versions), state.find_schema(schema_id)
     text = existing or SchemaRegistered(
         entry=f"schema/{schema_id}",
         schema_id=schema_id,
@@ -260,7 +265,7 @@ def _assign_id(state: RegistryState, candidate: RegisterRequest) -> int:
     return schema_id
 
 
-def _next_version(state: RegistryState, subject: str) -> int:
+def _compute_next_version(state: RegistryState, subject: str) -> int:
     return max((subject_version.version for subject_version in state.versions(subject, deleted=True)), default=0) + 1
 
 
@@ -277,7 +282,7 @@ def find(
     return matches[-1] if matches else None
 
 
-def existing_response(state: RegistryState, version: SubjectVersion) -> dict[str, Any]:
+def format_existing_response(state: RegistryState, version: SubjectVersion) -> dict[str, Any]:
     """Returns the API response for a request to register a schema that is already registered as `version`."""
     return {"id": version.schema_id, "version": version.version, "guid": state.schemas[version.schema_id].guid}
 
@@ -294,7 +299,7 @@ def find_violations(
         for subject_version in (state.versions(subject) if against is None else against)
     ]
     # Logical types are ignored, as in all registries with this API. `sixfold schema check` is stricter.
-    return compatibility.find_violations(state.level(subject), candidate.schema, older, logical=False)
+    return compatibility.find_violations(state.resolve_level(subject), candidate.schema, older, logical=False)
 
 
 def delete_subject(state: RegistryState, subject: str, now_ms: int, *, permanent: bool) -> Decision:
@@ -400,11 +405,11 @@ def set_level(state: RegistryState, subject: str, level: object, now_ms: int) ->
 
 def unset_level(state: RegistryState, subject: str, now_ms: int) -> Decision:
     """Removes the compatibility level of a subject, or resets the global level. The API response has the old level."""
-    own = get_own_setting(state, subject, "compatibility")
-    if subject != GLOBAL and not own:
+    subject_setting = get_own_setting(state, subject, "compatibility")
+    if subject != GLOBAL and not subject_setting:
         raise errors.no_compatibility_error(subject)
     event = build_change(state, subject, now_ms, compatibility="")
-    return Decision((event,), {"compatibility": own or LEVEL_DEFAULT.value})
+    return Decision((event,), {"compatibility": subject_setting or LEVEL_DEFAULT.value})
 
 
 def set_mode(state: RegistryState, subject: str, mode: object, now_ms: int, *, force: bool) -> Decision:
@@ -424,10 +429,10 @@ def set_mode(state: RegistryState, subject: str, mode: object, now_ms: int, *, f
 
 def unset_mode(state: RegistryState, subject: str, now_ms: int) -> Decision:
     """Removes the mode of a subject, or resets the global mode. The response to the client contains the old mode."""
-    own = get_own_setting(state, subject, "mode")
-    if subject != GLOBAL and not own:
+    subject_setting = get_own_setting(state, subject, "mode")
+    if subject != GLOBAL and not subject_setting:
         raise errors.no_mode_error(subject)
-    return Decision((build_change(state, subject, now_ms, mode=""),), {"mode": own or MODE_DEFAULT})
+    return Decision((build_change(state, subject, now_ms, mode=""),), {"mode": subject_setting or MODE_DEFAULT})
 
 
 def get_own_setting(state: RegistryState, subject: str, name: str) -> str:

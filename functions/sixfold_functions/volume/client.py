@@ -45,7 +45,7 @@ from sixfold_functions.volume.backup.system import (
     verify_volumes,
 )
 from sixfold_functions.volume.backup.uploader import FencedError
-from sixfold_functions.volume.disk import node_directory
+from sixfold_functions.volume.disk import get_node_directory
 from sixfold_functions.volume.encryption.key_provider import KeyProvider
 from sixfold_functions.volume.encryption.settings import read as key_settings
 from sixfold_functions.volume.errors import (
@@ -68,9 +68,9 @@ from sixfold_functions.volume.replica.replica import (
 )
 from sixfold_functions.volume.services.backup import run_backup
 from sixfold_functions.volume.services.storage import run_storage
-from sixfold_functions.volume.settings import AppendResult, WriterSettings, backup_urls
+from sixfold_functions.volume.settings import AppendResult, WriterSettings, list_backup_urls
 from sixfold_functions.volume.snapshot_client import Backup, Snapshots
-from sixfold_functions.volume.status import VolumeState, build_state, read_point, readable_lsn
+from sixfold_functions.volume.status import VolumeState, build_state, compute_readable_lsn, read_point
 from sixfold_functions.volume.topics import TOPIC_PATTERN
 from sixfold_functions.volume.writer.writer import VolumeWriter
 
@@ -105,9 +105,9 @@ __all__ = [
     "VolumeWriter",
     "WriterSettings",
     "back_up_volumes",
-    "backup_urls",
     "delete_volume",
     "key_settings",
+    "list_backup_urls",
     "list_nodes",
     "list_volume_backups",
     "restore_volumes",
@@ -131,17 +131,17 @@ class ReadResult(NamedTuple):
 
 async def list_nodes(bus: Bus, registry: TypeRegistry, volume: str) -> Sequence[str]:
     """Returns the names of the storage nodes of `volume`. Creates its topics if they are missing."""
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     return (await discovery.load(bus, registry, volume))[0].membership.members
 
 
 async def delete_volume(bus: Bus, data_dir: Path, volume: str) -> None:
     """Deletes the topics of the stopped `volume`, and its nodes in `data_dir`. Its backup stays."""
     existing = await bus.topics()
-    for spec in topics.specs(volume):
+    for spec in topics.build_specs(volume):
         if spec.name in existing:
             await bus.delete_topic(spec.name)
-    await asyncio.to_thread(shutil.rmtree, node_directory(data_dir, volume, ""), ignore_errors=True)
+    await asyncio.to_thread(shutil.rmtree, get_node_directory(data_dir, volume, ""), ignore_errors=True)
 
 
 class VolumeClient:
@@ -184,7 +184,7 @@ class VolumeClient:
         return self._node_client
 
     async def __aenter__(self) -> Self:
-        await self._bus.create_topics(topics.specs(self.volume))
+        await self._bus.create_topics(topics.build_specs(self.volume))
         await self._node_client.__aenter__()
         try:
             await self._start_listening()
@@ -195,10 +195,10 @@ class VolumeClient:
 
     async def _start_listening(self) -> None:
         end = (await self._bus.offsets(self._durable)).end
-        for record in await topics.last_records(self._bus, self._topics.durable, 1):
+        for record in await topics.read_last_records(self._bus, self._topics.durable, 1):
             self._on_record(record)
             end = record.offset + 1  # announcements from here on are received, even those before the listener starts
-        members = discovery.partition(self.volume)
+        members = discovery.get_partition(self.volume)
         self._membership_view, members_offset = await discovery.load(self._bus, self._registry, self.volume)
         self._node_client.set_membership(self.membership)
         consumer = await self._bus.assign([self._durable, members], start=LATEST).__aenter__()
@@ -267,7 +267,7 @@ class VolumeClient:
         Raises VolumeLimitError or RequestRejectedError if nothing was written. Raises QuorumLostError after
         `timeout_s`; then the records may still become durable.
         """
-        rejection = sequencer.WriterLimits().rejection_reason(records)
+        rejection = sequencer.WriterLimits().find_rejection_reason(records)
         if not rejection and (size := sum(map(len, records))) > REQUEST_BYTES_MAX:
             rejection = (
                 f"an append over the bus has {size} bytes; the maximum is {REQUEST_BYTES_MAX}; split it into "
@@ -345,7 +345,7 @@ class VolumeClient:
         )
         return build_state(self.volume, replies, reports, self._announced, self.membership, now_ms=requested_at_ms)
 
-    async def durable(self) -> tuple[int, int]:
+    async def fetch_durable_point(self) -> tuple[int, int]:
         """Returns an epoch, and the highest LSN that is known to be durable in it. Raises NodeUnavailableError."""
         replies = await self._node_client.request_all()
         if not replies:
@@ -371,8 +371,8 @@ class VolumeClient:
                 f"start it: {placement.start_command(self.volume, node or 'all')}"
             )
         epoch, durable_lsn = read_point(replies.values(), self._announced, self.membership)
-        ranked = sorted(replies.values(), key=lambda reply: -readable_lsn(reply, epoch, durable_lsn))
-        readable_lsn_max = readable_lsn(ranked[0], epoch, durable_lsn)
+        ranked = sorted(replies.values(), key=lambda reply: -compute_readable_lsn(reply, epoch, durable_lsn))
+        readable_lsn_max = compute_readable_lsn(ranked[0], epoch, durable_lsn)
         last_lsn = min(readable_lsn_max if node else durable_lsn, from_lsn + count - 1)
         failure: Exception = NodeUnavailableError(
             f"volume {self.volume}: LSN {durable_lsn} is durable, but no available node "
@@ -382,7 +382,7 @@ class VolumeClient:
             f"{ranked[0].node}"
         )
         for reply in ranked:
-            if readable_lsn(reply, epoch, durable_lsn) >= last_lsn:
+            if compute_readable_lsn(reply, epoch, durable_lsn) >= last_lsn:
                 try:
                     return await self._read(reply, from_lsn, last_lsn, epoch, durable_lsn, timeout_s)
                 except (NodeUnavailableError, CorruptLogError) as error:

@@ -73,14 +73,14 @@ class MembershipView:
         return None
 
 
-def partition(volume: str) -> TopicPartition:
+def get_partition(volume: str) -> TopicPartition:
     """Returns the partition that carries a volume's membership changes and the requests to replace a node."""
     return TopicPartition(placement.topics(volume).membership, 0)
 
 
 async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[MembershipView, int]:
     """Reads a volume's membership topic to its end. Returns the membership found there and the next offset."""
-    view, topic_partition = MembershipView(registry, volume), partition(volume)
+    view, topic_partition = MembershipView(registry, volume), get_partition(volume)
     start, end = await bus.offsets(topic_partition)
     if start < end:
         async with bus.assign([topic_partition]) as consumer:
@@ -122,7 +122,7 @@ class MembershipListener:
     async def __aenter__(self) -> Self:
         self._view, offset = await load(self._bus, self._registry, self._volume)
         self._on_change(self.membership)
-        topic_partition = partition(self._volume)
+        topic_partition = get_partition(self._volume)
         consumer = self._bus.assign([topic_partition], start=LATEST)
         await consumer.__aenter__()
         await consumer.seek(topic_partition, offset)
@@ -173,7 +173,7 @@ async def add_partitions(bus: Bus, volume: str, membership: Membership) -> None:
         return
     zones = tuple(zone_of[index] for index in range(count))
     existing = await bus.topics()
-    for spec in topics.specs(volume):
+    for spec in topics.build_specs(volume):
         if spec.expandable and existing[spec.name].partitions < count:
             expanded_spec = msgspec.structs.replace(
                 existing[spec.name],
@@ -185,7 +185,7 @@ async def add_partitions(bus: Bus, volume: str, membership: Membership) -> None:
             await bus.alter_topic(expanded_spec)
 
 
-async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
+async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
     """Returns the options of each `volume.storage` process that `sixfold up` starts: one per current storage node.
 
     Only the nodes of the default volume are started this way.

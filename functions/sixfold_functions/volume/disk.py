@@ -75,7 +75,7 @@ class Disk(Protocol):
         """Takes a lock that ends with the process. Raises BlockingIOError if another process has it."""
 
 
-def node_directory(data_dir: Path, volume: str, node: str) -> Path:
+def get_node_directory(data_dir: Path, volume: str, node: str) -> Path:
     """Directory with the log of the storage node `node`."""
     return data_dir / "volume" / volume / node
 
@@ -197,7 +197,7 @@ def repair_advice(directory: Path, label: str) -> str:
     )
 
 
-def missing_file_message(path: Path) -> str:
+def format_missing_file_message(path: Path) -> str:
     """Error message for a log file that was deleted while the node runs."""
     return (
         f"{path} is missing; put the deleted files back, or restart this node: it begins with an empty log "
@@ -265,13 +265,13 @@ class FileCache:
         """Returns file `number`, which must exist. Raises OSError."""
         file = self._open.get(number)
         if file is None:
-            return self._cache(number, self._on_open(number, self._disk.open(self._path(number))))
+            return self._cache_file(number, self._on_open(number, self._disk.open(self._path(number))))
         self._open.move_to_end(number)
         return file
 
     def create(self, number: int) -> File:
         """Opens the file with the given `number`, and creates it if it does not exist. Raises OSError."""
-        return self._cache(number, self._disk.open(self._path(number), create=True))
+        return self._cache_file(number, self._disk.open(self._path(number), create=True))
 
     def evict(self, number: int) -> None:
         """Closes the file with this `number`. Called when the file is replaced or will be deleted."""
@@ -279,7 +279,7 @@ class FileCache:
         if file is not None:
             file.close()
 
-    def _cache(self, number: int, file: File) -> File:
+    def _cache_file(self, number: int, file: File) -> File:
         self._open[number] = file
         while len(self._open) > OPEN_MAX:
             self._open.popitem(last=False)[1].close()
@@ -318,7 +318,7 @@ class FreeSpace:
         self._is_full = False
         self._plenty_until_s = 0.0
 
-    def available_bytes(self) -> int:
+    def measure_available_bytes(self) -> int:
         """Returns the free disk space for new records; 0 if the disk is too full to accept any. Raises OSError."""
         free, size = disk_usage(self._directory)
         return max(free - min(RESERVED_BYTES, size // RESERVED_DIVISOR), 0)
@@ -332,7 +332,7 @@ class FreeSpace:
             return True
         if (now_s := self._clock.monotonic()) < self._plenty_until_s:
             return True
-        is_full = not (available := self.available_bytes())
+        is_full = not (available := self.measure_available_bytes())
         if available >= PLENTY_BYTES:
             self._plenty_until_s = now_s + PLENTY_S
         if is_full != self._is_full:

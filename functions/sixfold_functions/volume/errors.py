@@ -41,7 +41,7 @@ class QuorumLostError(VolumeError):
             availability += (
                 f", of which {', '.join(self.joining)} lost their logs and do not count until they have caught up"
             )
-        availability += f", so the volume allows {quorum.FOUR_OF_SIX.availability(voting, sets).value}"
+        availability += f", so the volume allows {quorum.FOUR_OF_SIX.compute_availability(voting, sets).value}"
         need = f"a write needs {quorum.FOUR_OF_SIX.write}{' of each of two sets' if len(sets) > 1 else ''}"
         if quorum.FOUR_OF_SIX.is_write_quorum(voting, sets):
             description = (

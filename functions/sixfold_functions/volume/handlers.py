@@ -47,7 +47,7 @@ async def write(process: Process) -> None:
     options=("volume", "node"),
     settings=("kms-key", "kms-role", "kms-token-file", "gateway-url", "scrub-mb-per-s"),
     instances=[{"node": node} for node in placement.NODES],  # a1, a2, b1, b2, c1, c2: two in each zone
-    current=discovery.current,
+    current=discovery.list_processes,
     preload=("sixfold_functions.volume.services.storage", "sixfold_functions.volume.encryption.kms_session"),
 )
 async def store(process: Process) -> None:

@@ -285,7 +285,7 @@ class ReadAhead:
         if not self._prefetches or self._prefetches[0].first_lsn > lsn:
             # There is no request yet, or a reply did not contain its whole range. Request the missing part first.
             last_lsn = self._prefetches[0].first_lsn - 1 if self._prefetches else self._last_lsn
-            self._prefetches.appendleft(self._prefetch(lsn, min(last_lsn, lsn + self._span() - 1)))
+            self._prefetches.appendleft(self._prefetch(lsn, min(last_lsn, lsn + self._compute_span() - 1)))
         self._fill_window()
         prefetch = self._prefetches.popleft()
         try:
@@ -296,7 +296,7 @@ class ReadAhead:
             self._update_estimate(prefetch, batch_reply.batches)
         return batch_reply
 
-    def _span(self) -> int:
+    def _compute_span(self) -> int:
         """Number of records to ask for in the next request."""
         return self._records if self._records and self._aligned else RECORDS_MAX
 
@@ -360,13 +360,13 @@ class BatchSource:
         self._client = client
         self._registry = registry
 
-    async def statuses(self) -> list[VolumeNodeAcknowledged]:
+    async def fetch_statuses(self) -> list[VolumeNodeAcknowledged]:
         """Asks all nodes for their status. Returns the replies, the one with the highest durable LSN first."""
         replies = await self._client.request_all(timeout_s=2.0)
         return sorted((reply.status for reply in replies.values()), key=lambda ack: -ack.commit_lsn)
 
-    async def batches(self, node: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
-        """Yields the stored batches of the node `node` from `first_lsn` to `last_lsn`, one reply at a time.
+    async def read_batches(self, node: str, first_lsn: int, last_lsn: int) -> AsyncIterator[list[VolumeRedoBatch]]:
+        """Yields the stored batches of `node` from `first_lsn` to `last_lsn`, one reply at a time.
 
         Raises NodeUnavailableError, CorruptLogError or avro.DecodeError.
         """

@@ -13,7 +13,7 @@ from sixfold_functions.volume.status import VolumeState
 _PREFIX = f"{placement.topics(placement.DEFAULT_VOLUME).durable}."
 
 
-def _megabytes(size_bytes: int | None) -> float | None:
+def _to_megabytes(size_bytes: int | None) -> float | None:
     return None if size_bytes is None else round(size_bytes / 1e6, 1)
 
 
@@ -52,7 +52,14 @@ async def _show(view: View) -> Page:
     caption = f"{quorum.FOUR_OF_SIX.write} nodes have all records up to LSN {state.durable_lsn:,}"
     page_blocks.append(blocks.Quorum("Nodes", nodes, state.durable_lsn, caption))
     disks = [
-        (node.node, node.lag, node.first_lsn, node.damaged, _megabytes(node.log_bytes), _megabytes(node.free_bytes))
+        (
+            node.node,
+            node.lag,
+            node.first_lsn,
+            node.damaged,
+            _to_megabytes(node.log_bytes),
+            _to_megabytes(node.free_bytes),
+        )
         for node in state.nodes
     ]
     page_blocks.append(

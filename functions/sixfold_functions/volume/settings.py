@@ -40,7 +40,7 @@ class BackupSettings:
         return self.retention_days * _DAY_MS
 
 
-def default_directory(data_dir: Path) -> Path:
+def get_default_directory(data_dir: Path) -> Path:
     """Directory for backups if no other place is configured."""
     return data_dir / "backups"
 
@@ -49,18 +49,18 @@ _URLS = "volume/_backup-urls"
 """File in the data directory with all places that were set for backups, one per line. The last one counts."""
 
 
-def backup_urls(data_dir: Path) -> list[str]:
+def list_backup_urls(data_dir: Path) -> list[str]:
     """Returns all backup URLs that were set for the volumes in `data_dir`. The last one is in use now."""
     try:
         configured = (data_dir / _URLS).read_text().splitlines()
     except FileNotFoundError:
         configured = []
-    return [default_directory(data_dir).absolute().as_uri(), *configured]
+    return [get_default_directory(data_dir).absolute().as_uri(), *configured]
 
 
 def set_backup_url(data_dir: Path, url: str) -> None:
     """Stores `url` as the location to which the volumes in `data_dir` back up from now on. Raises StoreError."""
-    urls = backup_urls(data_dir)
+    urls = list_backup_urls(data_dir)
     if urls[-1] != url:
         lines = [*(other_url for other_url in urls[1:] if other_url != url), url]
         object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, "\n".join(lines).encode())
@@ -114,7 +114,7 @@ class WriterSettings:
     the limit."""
 
 
-def writer_settings(environ: Mapping[str, str] = os.environ) -> WriterSettings:
+def read_writer_settings(environ: Mapping[str, str] = os.environ) -> WriterSettings:
     """Reads a writer's settings from the environment. Raises UsageError for an invalid value."""
     text = environ.get(BACKUP_WAIT, "")
     if not text:

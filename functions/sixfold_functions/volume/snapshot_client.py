@@ -21,7 +21,7 @@ from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_functions.volume import discovery, node_client, settings, topics
 from sixfold_functions.volume.backup import archive, chain, keys, relocation, retention, snapshots
-from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, earliest_ms
+from sixfold_functions.volume.backup.restore import RestoreError, RestoreResult, create_volume, find_earliest_ms
 from sixfold_functions.volume.backup.snapshots import Snapshot, SnapshotError
 from sixfold_functions.volume.backup.uploader import FencedError, RecordsDeletedError, create_service
 from sixfold_functions.volume.encryption.settings import read
@@ -50,7 +50,7 @@ class Snapshots:
         self._url = url or process.options.get("backup-url")
 
     async def _open_archive(self, volume: str) -> archive.Archive:
-        store = object_store.open_store(self._url or settings.backup_urls(self._process.data_dir)[-1])
+        store = object_store.open_store(self._url or settings.list_backup_urls(self._process.data_dir)[-1])
         backup = archive.Archive(store, volume)
         await asyncio.to_thread(backup.refresh)
         return backup
@@ -146,12 +146,12 @@ class Snapshots:
         """Reads the batch that contains `lsn`, from a storage node that reports this LSN as durable."""
         process = self._process
         bus, registry, clock = process.require_bus(), process.registry, process.clock
-        await bus.create_topics(topics.specs(self.volume))
+        await bus.create_topics(topics.build_specs(self.volume))
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
             source, deadline = node_client.BatchSource(client, registry), clock.monotonic() + DURABLE_WAIT_S
             while True:
-                statuses = await source.statuses()
+                statuses = await source.fetch_statuses()
                 if 0 < max((status.epoch for status in statuses), default=0) < backup.first_epoch:
                     raise FencedError(backup)
                 statuses = [status for status in statuses if status.epoch >= backup.first_epoch]
@@ -160,7 +160,7 @@ class Snapshots:
                     reason = f"records are durable only up to LSN {statuses[0].commit_lsn}"
                 for status in (status for status in statuses if status.commit_lsn >= lsn):
                     try:
-                        async for batches in source.batches(status.node, lsn, lsn):
+                        async for batches in source.read_batches(status.node, lsn, lsn):
                             return chain.from_redo_batch(batches[0])
                     except node_client.READ_ERRORS as error:
                         reason = str(error)
@@ -252,7 +252,7 @@ class Backup(Snapshots):
     async def window(self) -> Window:
         """Returns the times and LSNs that the backup covers now."""
         backup = await self._open_archive(self.volume)
-        first_ms = await asyncio.to_thread(earliest_ms, backup)
+        first_ms = await asyncio.to_thread(find_earliest_ms, backup)
         return Window(backup.url, first_ms, backup.latest_ms, backup.start_lsn + 1, backup.chain.last_lsn)
 
     async def records(self, first_lsn: int, last_lsn: int) -> AsyncIterator[tuple[int, bytes]]:
@@ -266,7 +266,7 @@ class Backup(Snapshots):
     async def update(self) -> None:
         """Backs up the records that are known to be durable now. A stopped volume adds none."""
         process, backup = self._process, await self._open_unlocked()
-        await process.require_bus().create_topics(topics.specs(self.volume))
+        await process.require_bus().create_topics(topics.build_specs(self.volume))
         try:
             await create_service(process, backup, settings.BackupSettings()).run_once()
         except RecordsDeletedError:  # also raised if the service has just stored the first records of a restored volume
@@ -286,7 +286,7 @@ class Backup(Snapshots):
                 # Any three nodes together have every acknowledged record. A new writer may truncate other records.
                 ends = [
                     status.complete_lsn
-                    for status in await node_client.BatchSource(client, registry).statuses()
+                    for status in await node_client.BatchSource(client, registry).fetch_statuses()
                     if not status.joining
                 ]
                 reason = f"expected {quorum.FOUR_OF_SIX.read} nodes to respond, found {len(ends)}"
@@ -338,7 +338,7 @@ class Backup(Snapshots):
             progress=progress,
         )
 
-    async def clones(self) -> list[str]:
+    async def list_clones(self) -> list[str]:
         """Returns the names of the volumes that were cloned from this backup and read their first records from it."""
         return await asyncio.to_thread(archive.list_clones, await self._open_archive(self.volume))
 

@@ -21,7 +21,7 @@ from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement, quorum
 from sixfold_functions.volume.protocol.epoch import format_epoch
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
-from sixfold_functions.volume.protocol.tracker import NodeProgress, QuorumTracker, node_progress
+from sixfold_functions.volume.protocol.tracker import NodeProgress, QuorumTracker, classify_node_progress
 
 Tracked = VolumeStatusChanged
 WRITER_SILENT_S = 15.0
@@ -121,7 +121,7 @@ class StatusReports(NamedTuple):
     backups: list[BackupState]
 
 
-def newest_membership(replies: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
+def find_newest_membership(replies: Iterable[VolumeReadReplied], announced: Membership) -> Membership:
     """Returns the newest membership (set of storage nodes): `announced`, or one in the nodes' `replies`."""
     stored = [from_event(reply.membership) for reply in replies if reply.membership is not None]
     return max([announced, *stored], key=lambda membership: membership.key)
@@ -138,7 +138,8 @@ def read_point(
     """
     replies = list(replies)
     tracker = QuorumTracker(
-        epoch=max((reply.status.epoch for reply in replies), default=0), membership=newest_membership(replies, members)
+        epoch=max((reply.status.epoch for reply in replies), default=0),
+        membership=find_newest_membership(replies, members),
     )
     for reply in replies:
         tracker.on_ack(reply.status)
@@ -151,7 +152,7 @@ def read_point(
     return epoch, durable_lsn
 
 
-def readable_lsn(reply: VolumeReadReplied, epoch: int, durable_lsn: int) -> int:
+def compute_readable_lsn(reply: VolumeReadReplied, epoch: int, durable_lsn: int) -> int:
     """Highest LSN that the node that sent `reply` can return to a reader.
 
     The reader knows that all records up to `durable_lsn` are durable in `epoch`.
@@ -171,7 +172,7 @@ def build_state(
     now_ms: int = 0,
 ) -> VolumeState:
     """Computes the volume's state at `now_ms` from the nodes' replies and from earlier reports."""
-    members = newest_membership(replies.values(), members)
+    members = find_newest_membership(replies.values(), members)
     replies = {node: reply for node, reply in replies.items() if node in members.members}
     replaced, replacement = members.change or ("", "")
     epoch, durable_lsn = read_point(replies.values(), announced, members)
@@ -187,7 +188,7 @@ def build_state(
             ack = reply.status
             complete, node_epoch, incarnation = ack.complete_lsn, ack.epoch, ack.incarnation
             behind = bool(ack.missing_last_lsn) or complete < durable_lsn
-            state = "joining" if ack.joining else _describe_progress(node_progress(ack, newest), behind=behind)
+            state = "joining" if ack.joining else _describe_progress(classify_node_progress(ack, newest), behind=behind)
             state = "damaged" if state == "up" and reply.damaged else state
             state = "full" if state in ("up", "catching up") and reply.free_bytes == 0 else state
         else:
@@ -287,7 +288,7 @@ async def read_replica_reports(
     since_ms = now_ms - int(REPLICA_TIMEOUT_S * 1000)
     events = [
         topics.try_decode(registry, record)
-        for record in await topics.last_records(bus, placement.topics(volume).read_points, REPLICA_REPORTS_MAX)
+        for record in await topics.read_last_records(bus, placement.topics(volume).read_points, REPLICA_REPORTS_MAX)
         if record.timestamp_ms >= since_ms
     ]
     return [event for event in events if isinstance(event, VolumeReadPointReported)]
@@ -296,7 +297,7 @@ async def read_replica_reports(
 async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_ms: int) -> list[BackupState]:
     """The last reported progress of each of the volume's backups, without the locations that it has left."""
     states: dict[str, BackupState] = {}
-    for record in await topics.last_records(bus, placement.topics(volume).retention, BACKUP_REPORTS_MAX):
+    for record in await topics.read_last_records(bus, placement.topics(volume).retention, BACKUP_REPORTS_MAX):
         event = topics.try_decode(registry, record)
         if isinstance(event, VolumeBackupAdvanced) and event.volume == volume:
             silent_s = max(now_ms - record.timestamp_ms, 0) / 1000
@@ -306,7 +307,7 @@ async def read_backup_states(bus: Bus, registry: TypeRegistry, volume: str, now_
 
 async def read_tracker_status(bus: Bus, registry: TypeRegistry, volume: str) -> Tracked | None:
     """The last status event of the function `volume.tracker`; None if there is none."""
-    for record in await topics.last_records(bus, placement.topics(volume).status, 1):
+    for record in await topics.read_last_records(bus, placement.topics(volume).status, 1):
         event = topics.try_decode(registry, record)
         if isinstance(event, Tracked):
             return event

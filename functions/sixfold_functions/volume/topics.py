@@ -38,7 +38,7 @@ RECEIVE_S = 5.0
 """Interval at which reads without records return. All reads use the same ticks, so an idle process wakes up once."""
 
 
-def specs(volume: str = placement.DEFAULT_VOLUME) -> tuple[TopicSpec, ...]:
+def build_specs(volume: str = placement.DEFAULT_VOLUME) -> tuple[TopicSpec, ...]:
     """Specifications of a volume's topics.
 
     `redo` and `node_requests` have one partition per storage node, with its leader in the node's zone and without
@@ -86,10 +86,10 @@ def check_name(volume: str) -> None:
         )
 
 
-DEFAULT_SPECS = specs()
+DEFAULT_SPECS = build_specs()
 
 
-async def last_records(bus: Bus, topic: str, count: int) -> list[Record]:
+async def read_last_records(bus: Bus, topic: str, count: int) -> list[Record]:
     """The newest records of a one-partition topic, at most `count`, oldest first."""
     partition = TopicPartition(topic, 0)
     start, end = await bus.offsets(partition)
@@ -108,7 +108,7 @@ async def follow(consumer: Consumer, clock: clocks.Clock) -> AsyncIterator[Seque
     """Yields batches of records from the consumer's partitions. Waits while the bus is unavailable."""
     while True:
         try:
-            fetched = await consumer.fetch(wait_s=clocks.until_tick_s(clock.monotonic(), RECEIVE_S))
+            fetched = await consumer.fetch(wait_s=clocks.compute_tick_delay_s(clock.monotonic(), RECEIVE_S))
         except BusUnavailableError:
             await clock.sleep(BUS_RETRY_S)
             continue

@@ -17,7 +17,7 @@ from typing import Any
 
 from sixfold import clock as clocks
 from sixfold.aws_lambda import invoke
-from sixfold.aws_lambda.execution_environment import ARN_PREFIX, VERSION, arn
+from sixfold.aws_lambda.execution_environment import ARN_PREFIX, VERSION, format_arn
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.functions import AnyFunction
@@ -37,7 +37,7 @@ INVALID = "InvalidParameterValueException"
 
 def function_not_found_error(name: str) -> AwsError:
     """The error for an unknown function."""
-    return AwsError("ResourceNotFoundException", f"Function not found: {arn(name)}")
+    return AwsError("ResourceNotFoundException", f"Function not found: {format_arn(name)}")
 
 
 def invalid_parameter_error(message: str) -> AwsError:
@@ -157,16 +157,16 @@ LIST_MAX = 50
 """Lambda returns at most this number of functions per page."""
 
 
-def configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Route]:
+def build_configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Route]:
     """Creates the routes of GetFunction, GetFunctionConfiguration and ListFunctions, for `functions` by name."""
 
-    async def configuration(call: Call) -> Mapping[str, Any]:
+    async def get_configuration(call: Call) -> Mapping[str, Any]:
         return to_configuration(
             get_function(call.parameters["FunctionName"], functions, call.parameters.get("Qualifier", ""))
         )
 
     async def get(call: Call) -> Mapping[str, Any]:
-        return {"Configuration": await configuration(call)}
+        return {"Configuration": await get_configuration(call)}
 
     async def list_functions(call: Call) -> Mapping[str, Any]:
         remaining = sorted(name for name in functions if name > call.parameters.get("Marker", ""))
@@ -174,7 +174,7 @@ def configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Route]:
         response: dict[str, Any] = {"Functions": [to_configuration(functions[name]) for name in page]}
         return response | ({"NextMarker": page[-1]} if len(remaining) > len(page) else {})
 
-    handlers = {"GetFunction": get, "GetFunctionConfiguration": configuration, "ListFunctions": list_functions}
+    handlers = {"GetFunction": get, "GetFunctionConfiguration": get_configuration, "ListFunctions": list_functions}
     service = Service("lambda", handlers)
     return rest.routes(service, body_bytes_max=BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
 
@@ -184,7 +184,7 @@ def to_configuration(function: AnyFunction) -> dict[str, Any]:
     code = function.code if isinstance(function, LambdaFunction) else function.handler
     return {
         "FunctionName": function.name,
-        "FunctionArn": arn(function.name),
+        "FunctionArn": format_arn(function.name),
         "Version": VERSION,
         "Description": function.summary,
         "Runtime": f"python{sys.version_info.major}.{sys.version_info.minor}",

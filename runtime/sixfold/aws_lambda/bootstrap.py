@@ -78,9 +78,9 @@ def marshal(result: Any) -> bytes:
 
 def _encode(value: Any, add: Callable[[str], None]) -> None:
     if isinstance(value, str | bytes):
-        add(json.encoder.encode_basestring(_text(value)))
+        add(json.encoder.encode_basestring(_to_text(value)))
     elif value is None or isinstance(value, int | float):
-        add(_scalar(value))
+        add(_encode_scalar(value))
     elif not isinstance(value, list) and callable(as_dict := getattr(value, "_asdict", None)):
         _encode(dict(as_dict()), add)
     elif isinstance(value, list | tuple):
@@ -93,7 +93,7 @@ def _encode(value: Any, add: Callable[[str], None]) -> None:
     elif isinstance(value, dict):
         separator = "{"
         for key, member in value.items():
-            add(separator + json.encoder.encode_basestring(_key(key)) + ": ")
+            add(separator + json.encoder.encode_basestring(_encode_key(key)) + ": ")
             _encode(member, add)
             separator = ", "
         add("}" if value else "{}")
@@ -103,19 +103,19 @@ def _encode(value: Any, add: Callable[[str], None]) -> None:
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
-def _key(key: Any) -> str:
+def _encode_key(key: Any) -> str:
     if isinstance(key, str | bytes):
-        return _text(key)
+        return _to_text(key)
     if key is None or isinstance(key, int | float):
-        return _scalar(key)
+        return _encode_scalar(key)
     raise TypeError(f"keys must be str, int, float, bool or None, not {type(key).__name__}")
 
 
-def _text(value: str | bytes) -> str:
+def _to_text(value: str | bytes) -> str:
     return value.decode() if isinstance(value, bytes) else value
 
 
-def _scalar(value: float | None) -> str:
+def _encode_scalar(value: float | None) -> str:
     """Encodes a number, boolean or None. Numeric enumerations are encoded as numbers."""
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
@@ -144,7 +144,7 @@ class LambdaContext:
         self.tenant_id: str | None = None
         self.identity = types.SimpleNamespace(cognito_identity_id=None, cognito_identity_pool_id=None)
         client_context = call["client_context"] if isinstance(call["client_context"], dict) else None
-        self.client_context = None if client_context is None else _client_context(client_context)
+        self.client_context = None if client_context is None else _build_client_context(client_context)
         self._w3c = (client_context or {}).get("w3c")
         self._deadline_s = _now_s() + call["timeout_s"]
 
@@ -165,7 +165,7 @@ class LambdaContext:
         return f"LambdaContext(function_name={self.function_name!r}, aws_request_id={self.aws_request_id!r})"
 
 
-def _client_context(client_context: dict[str, Any]) -> types.SimpleNamespace:
+def _build_client_context(client_context: dict[str, Any]) -> types.SimpleNamespace:
     client = client_context.get("client")
     if isinstance(client, dict):
         client = types.SimpleNamespace(**{name: client.get(name) for name in CLIENT_FIELDS})
@@ -246,14 +246,14 @@ def respond(handler: Callable[[Any, Any], Any], payload: bytes, context: LambdaC
     try:
         result = handler(unmarshal(payload), context)
         if isinstance(result, types.CoroutineType):
-            result = _event_loop().run_until_complete(result)
+            result = _get_event_loop().run_until_complete(result)
         return b"\n" + marshal(result)
     except Exception as error:
         return encode_error(error)
 
 
 @functools.cache
-def _event_loop() -> Any:
+def _get_event_loop() -> Any:
     """Returns the one event loop that runs all calls of an async handler.
 
     Calls share it because objects that a handler keeps between calls, such as connections, are bound to their loop.
@@ -274,13 +274,13 @@ def encode_error(error: Exception) -> bytes:
         payload = {
             "errorType": type(error).__name__,
             "errorMessage": str(error),
-            "stackTrace": _stack(error),
+            "stackTrace": _format_stack(error),
             "classes": classes,
         }
     return json.dumps(payload).encode()
 
 
-def _stack(error: Exception) -> list[str]:
+def _format_stack(error: Exception) -> list[str]:
     """The stack trace, starting with the first frame of the user's code."""
     frames = [
         (frame.filename, frame.lineno or 0, frame.name, frame.line)

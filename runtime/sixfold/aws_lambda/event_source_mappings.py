@@ -297,7 +297,7 @@ def to_configuration(mapping: EventSourceMappingChanged, servers: str, state: st
     response: dict[str, Any] = {
         "UUID": mapping.uuid,
         "EventSourceMappingArn": f"{execution_environment.ARN_PREFIX}event-source-mapping:{mapping.uuid}",
-        "FunctionArn": execution_environment.arn(mapping.function),
+        "FunctionArn": execution_environment.format_arn(mapping.function),
         "Topics": [mapping.topic],
         "SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": servers.split(",")}},
         "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": mapping.consumer_group},
@@ -446,10 +446,10 @@ class _Operations:
         self._functions = functions
         self._bus = process.require_bus()
         self._clock = process.clock
-        self._servers = handler.bootstrap_servers(self._bus.url)
+        self._servers = handler.format_bootstrap_servers(self._bus.url)
         self._publisher = Publisher(self._bus, source="/lambda", clock=process.clock)
         self._mappings: dict[str, EventSourceMappingChanged] = {}
-        self._follower = process.topic_view(MAPPINGS.name, self._apply)
+        self._follower = process.create_topic_view(MAPPINGS.name, self._apply)
         self._change_lock = FileLock(process.data_dir / control.DIRECTORY / "lambda.mappings.lock")
 
     async def close(self) -> None:

@@ -98,7 +98,7 @@ IDLE_TIMEOUT_S = 300.0
 """How long an idle process is kept."""
 
 
-def arn(name: str) -> str:
+def format_arn(name: str) -> str:
     """The ARN of a function."""
     return f"{ARN_PREFIX}function:{name}"
 
@@ -122,7 +122,7 @@ def rebuild_error(failure: Mapping[str, Any]) -> Exception:
     name, classes = failure["errorType"], failure["classes"]
     module = classes[0].rpartition(".")[0] if classes else "lambda"
     base = HandlerLoadError if name in LOAD_ERRORS else HandlerError
-    error = _create_error_class(name, module, base, _qualified_name(errors.PermanentError) in classes)(
+    error = _create_error_class(name, module, base, _format_qualified_name(errors.PermanentError) in classes)(
         failure["errorMessage"]
     )
     error.stack = tuple(failure["stackTrace"])
@@ -137,7 +137,7 @@ def _create_error_class(name: str, module: str, base: type[HandlerError], perman
     return type(name, bases, {"__module__": module, "__doc__": "Raised by a Lambda handler."})
 
 
-def _qualified_name(cls: type) -> str:
+def _format_qualified_name(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
 
 
@@ -190,7 +190,7 @@ class ExecutionEnvironment:
         function = self._function
         call = {
             "request_id": request_id,
-            "arn": arn(function.name),
+            "arn": format_arn(function.name),
             "client_context": client_context,
             "timeout_s": function.timeout_s,
         }

@@ -65,16 +65,16 @@ def to_kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[st
         if record.value is not None:
             item["value"] = base64.b64encode(record.value).decode()
         item["headers"] = [{name: _to_signed_bytes(data or b"")} for name, data in record.headers]
-        grouped.setdefault(partition_name(record), []).append(item)
+        grouped.setdefault(format_partition_name(record), []).append(item)
     return {"eventSource": SOURCE, "bootstrapServers": bootstrap_servers, "records": grouped}
 
 
-def partition_name(record: Record) -> str:
+def format_partition_name(record: Record) -> str:
     """Lambda's name for a record's partition, for example `orders-0`."""
     return f"{record.topic}-{record.partition}"
 
 
-def bootstrap_servers(bus_url: str) -> str:
+def format_bootstrap_servers(bus_url: str) -> str:
     """Returns `bootstrapServers` for a Lambda event: the Kafka cluster's addresses, or `embedded:0`."""
     scheme, _, rest = bus_url.partition(":")
     return rest.removeprefix("//") if scheme == "kafka" else f"{scheme}:0"
@@ -132,12 +132,12 @@ def parse_failures(response: Any, records: Sequence[Record]) -> dict[int, errors
         return {}
     if not isinstance(item_failures, Sequence) or isinstance(item_failures, str | bytes):
         raise MalformedResponseError(f"{FAILURES}: expected a list, found {_truncate_repr(item_failures)}")
-    indexes = {(partition_name(record), record.offset): index for index, record in enumerate(records)}
+    indexes = {(format_partition_name(record), record.offset): index for index, record in enumerate(records)}
     reported = {_find_index(item_failure, indexes) for item_failure in item_failures}
     failed: dict[int, errors.TemporaryError] = {}
     first_failed_offsets: dict[str, int] = {}
     for index, record in enumerate(records):
-        partition = partition_name(record)
+        partition = format_partition_name(record)
         if index in reported:
             first_failed_offsets.setdefault(partition, record.offset)
             failed[index] = ReportedFailureError(f"the handler reported it in {FAILURES}")
@@ -266,13 +266,13 @@ def lambda_function(
         ordering=ordering,
         concurrency=concurrency,
         on_failure=on_failure,
-        summary=_summary(handler),
+        summary=_extract_summary(handler),
     )
     check(function)
     return function
 
 
-def _summary(handler: Code | HandlerReference) -> str:
+def _extract_summary(handler: Code | HandlerReference) -> str:
     text = handler.summary if isinstance(handler, HandlerReference) else inspect.getdoc(handler)
     return (text or "").partition("\n\n")[0].replace("\n", " ")
 
@@ -324,7 +324,7 @@ async def _prepare(ctx: BatchContext) -> None:
 async def _call(records: Sequence[Record], ctx: BatchContext) -> None:
     """Calls the handler with a batch. Raises MalformedResponseError if its response is invalid."""
     function, environments = await _get_environments(ctx)
-    event = msgspec.json.encode(to_kafka_event(records, bootstrap_servers(ctx.process.bus_url)))
+    event = msgspec.json.encode(to_kafka_event(records, format_bootstrap_servers(ctx.process.bus_url)))
     response = await environments.invoke(function.configuration, event, request_id=str(uuid.uuid4()))
     if not function.report_failures:
         return

@@ -61,7 +61,7 @@ class LogTail:
             while self._size - len(self._lines[0]) >= BYTES_MAX:
                 self._size -= len(self._lines.popleft())
 
-    def bytes(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Returns the end of the invocation's log: at most the last 4096 bytes (`BYTES_MAX`)."""
         with self._lock:
             return b"".join(self._lines)[-BYTES_MAX:]
@@ -227,7 +227,7 @@ async def call(
         if outcome.error:
             log.write(f"[ERROR] {outcome.reason}\n")
         log.write(f"END RequestId: {request_id}\nREPORT RequestId: {request_id}\tDuration: {duration_ms:.2f} ms\n")
-    return outcome._replace(log=log.bytes())
+    return outcome._replace(log=log.to_bytes())
 
 
 async def _call_lambda_handler(

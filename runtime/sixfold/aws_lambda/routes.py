@@ -12,5 +12,5 @@ def routes(gateway: Gateway) -> list[Route]:
     return [
         *api.invoke_routes(gateway, functions),
         *event_source_mappings.routes(gateway, functions),
-        *api.configuration_routes(functions),
+        *api.build_configuration_routes(functions),
     ]

@@ -98,7 +98,11 @@ def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:
 
     kafka_bus = cast("KafkaBus | ThreadedBus", bus)
     create_exporter = functools.partial(KafkaExporter, without=without)
-    return kafka_bus.in_thread(create_exporter) if isinstance(kafka_bus, ThreadedBus) else create_exporter(kafka_bus)
+    return (
+        kafka_bus.create_in_thread(create_exporter)
+        if isinstance(kafka_bus, ThreadedBus)
+        else create_exporter(kafka_bus)
+    )
 
 
 def open_importer(url: str, *, data_dir: Path, clock: clocks.Clock, journal: Path) -> changes.Importer:
@@ -140,7 +144,7 @@ def log_has_owner(data_dir: Path) -> bool:
         return False
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
-        return probe.connect_ex(str(embedded.socket_path(data_dir / "bus"))) == 0
+        return probe.connect_ex(str(embedded.get_socket_path(data_dir / "bus"))) == 0
 
 
 def get_backend_modules(url: str) -> tuple[str, ...]:

@@ -96,7 +96,7 @@ class Exporter(Protocol):
     async def read(self, positions: Mapping[str, int]) -> Page:
         """Returns the next page of changes for a backup. Raises BusError.
 
-        `positions` has the next offset to read for each partition; the function `position_key` makes its keys. Other
+        `positions` has the next offset to read for each partition; the function `format_position_key` makes its keys. Other
         partitions are read from their start. The page has the records from these offsets on, all topics and committed
         offsets, and the table rows that changed since the last call.
         """
@@ -118,7 +118,7 @@ class Importer(Protocol):
         """Closes the files that the importer has open."""
 
 
-def position_key(topic_id: str, partition: int) -> str:
+def format_position_key(topic_id: str, partition: int) -> str:
     """Returns the key of a partition in the `positions` argument of `Exporter.read`."""
     return f"{topic_id}:{partition}"
 

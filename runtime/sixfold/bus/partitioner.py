@@ -21,6 +21,6 @@ def murmur2(data: bytes) -> int:
     return h ^ (h >> 15)
 
 
-def partition_for(key: bytes, partitions: int) -> int:
+def select_partition(key: bytes, partitions: int) -> int:
     """The partition, from 0 to `partitions` - 1, that Kafka's default partitioner selects for `key`."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions

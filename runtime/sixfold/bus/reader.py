@@ -100,7 +100,7 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
     """Yields the records of `consumer` in batches until cancelled. Errors of `consumer.fetch` are passed on."""
     loop = asyncio.get_running_loop()
     while True:
-        for records in (await consumer.fetch(wait_s=clocks.until_tick_s(loop.time(), FOLLOW_WAIT_S))).values():
+        for records in (await consumer.fetch(wait_s=clocks.compute_tick_delay_s(loop.time(), FOLLOW_WAIT_S))).values():
             yield records
 
 

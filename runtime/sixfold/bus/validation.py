@@ -70,7 +70,7 @@ def record_too_large_error(spec: TopicSpec, size: int) -> RecordTooLargeError:
     )
 
 
-def size_bytes(key: bytes | None, value: bytes | None, headers: Sequence[Header]) -> int:
+def compute_size_bytes(key: bytes | None, value: bytes | None, headers: Sequence[Header]) -> int:
     """Returns the size of a record, which must fit its topic's limit: the bytes of its key, value and headers.
 
     Both the names and the values of the headers count.
@@ -89,7 +89,7 @@ def check_table_name(name: str) -> None:
 
 
 def check_offset(partition: TopicPartition, offset: int) -> None:
-    """Raises UsageError if the offset `offset` is negative. Used before a commit or a seek."""
+    """Raises UsageError if `offset` is negative. Used before a commit or a seek."""
     if offset < 0:
         raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {offset}, expected 0 or more")
 
@@ -121,14 +121,14 @@ def check_commit(
                 f"state of table {name!r}, partition {index}: `offsets` has no offset of that partition; "
                 "commit the offset that the state reflects together with it"
             )
-        if (size := oversized_row_bytes(rows, ROW_BYTES_MAX)) is not None:
+        if (size := find_oversized_row_bytes(rows, ROW_BYTES_MAX)) is not None:
             raise RecordTooLargeError(
                 f"a row of table {name!r} has {size} bytes with its key, the limit is {ROW_BYTES_MAX}; split "
                 "it over several keys. Nothing was stored"
             )
 
 
-def oversized_row_bytes(rows: Rows, limit: int) -> int | None:
+def find_oversized_row_bytes(rows: Rows, limit: int) -> int | None:
     """Returns the size in bytes of the largest row (key and value) if that exceeds `limit`; otherwise None."""
     # Fast path: there are ten thousand rows per second, and almost none needs the exact check.
     if max(map(len, rows), default=0) + max(map(len, filter(None, rows.values())), default=0) <= limit:

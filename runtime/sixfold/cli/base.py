@@ -46,7 +46,7 @@ def _on_only_option(ctx: typer.Context, only: str | None) -> str | None:
         names = tuple(filter(None, (name.strip() for name in only.split(","))))
         if not names:
             raise UsageError("--only: name capabilities, such as git,pipeline")
-        ctx.find_root().obj = replace(settings(ctx), only=names)
+        ctx.find_root().obj = replace(get_settings(ctx), only=names)
     return only
 
 
@@ -85,7 +85,7 @@ def resolve_settings(data_dir: Path | None, bus_url: str | None, apps: Sequence[
     return Settings(directory, bus_url, tuple(apps))
 
 
-def settings(ctx: typer.Context) -> Settings:
+def get_settings(ctx: typer.Context) -> Settings:
     """Returns the global options of the running command, such as --data-dir and --bus."""
     root = ctx.find_root()
     if not isinstance(root.obj, Settings):
@@ -98,7 +98,7 @@ def settings(ctx: typer.Context) -> Settings:
 
 def get_catalog(ctx: typer.Context) -> Catalog:
     """Returns the catalog of all functions, event types and topics: the installed ones and those of `--app`."""
-    return load_catalog(settings(ctx))
+    return load_catalog(get_settings(ctx))
 
 
 def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
@@ -106,11 +106,11 @@ def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
 
     If no system runs, or if `--app` is given, returns those of the installed functions and of the functions in `--app`.
     """
-    system = None if settings(ctx).apps else running_system(ctx)
+    system = None if get_settings(ctx).apps else find_running_system(ctx)
     return (system.functions if system else ()) or get_catalog(ctx).declared
 
 
-def selected_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
+def select_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
     """Returns the functions of `--app`, or else those of Sixfold's services. Raises UsageError if there are none."""
     selection = get_catalog(ctx).user_functions or tuple(get_catalog(ctx).functions.values())
     if not selection:
@@ -118,9 +118,9 @@ def selected_functions(ctx: typer.Context) -> tuple[AnyFunction, ...]:
     return selection
 
 
-def running_system(ctx: typer.Context) -> system_file.System | None:
+def find_running_system(ctx: typer.Context) -> system_file.System | None:
     """The system that runs in the data directory; None if there is none, or if `--bus` names another bus."""
-    options = settings(ctx)
+    options = get_settings(ctx)
     system = system_file.read_if_running(options.data_dir)
     return system if system is not None and system.bus_url == options.bus_url else None
 
@@ -138,7 +138,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
     The exit code is 1, or 2 for a UsageError. While the command is silent, standard error shows what it waits for.
     """
-    with progress.reporting():
+    with progress.report_waits():
         return serve(coroutine)
 
 
@@ -163,7 +163,7 @@ def serve(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 @contextlib.contextmanager
-def standard_input() -> Iterator[BinaryIO]:
+def open_standard_input() -> Iterator[BinaryIO]:
     """Yields standard input. If it is a terminal, says so once, and shows no spinner over what the user types."""
     if sys.stdin.isatty():
         output.errors.print("reading standard input; end it with Ctrl-D", highlight=False)
@@ -178,7 +178,7 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
     `events` lists the event classes that the object can decode. None means all installed event classes, which are slow
     to import. Raises ProcessDownError if the command waits for a process that is down; see `liveness`.
     """
-    options = settings(ctx)
+    options = get_settings(ctx)
     registry = get_catalog(ctx).events_only.registry if events is None else TypeRegistry(events)
     options.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     tracing.configure(os.environ, "cli")
@@ -186,20 +186,20 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
     async with open_bus(options.bus_url, data_dir=options.data_dir) as bus:
         cli_process = Process(name="cli", data_dir=options.data_dir, registry=registry, bus=bus)
         try:
-            async with monitor.watching():
+            async with monitor.watch():
                 yield cli_process
         finally:
             await cli_process.resources.close()
 
 
-async def gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
+async def open_gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
     """A client for the running gateway, authenticated as operator. Use it as an async context manager.
 
     Raises UsageError if no gateway uses the data directory.
     """
     from sixfold.gateway_client import OperatorSignature, WaitingClient
 
-    options = settings(ctx)
+    options = get_settings(ctx)
     system = system_file.read(options.data_dir)
     if system is None:
         raise UsageError(f"no gateway runs on {options.data_dir}; start it with `sixfold up`, or check --data-dir")

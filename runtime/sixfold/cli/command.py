@@ -160,7 +160,7 @@ class Command:
         result.print(as_json=arguments["as_json"])
         if result.error is not None:
             output.print_error(result.error)
-            raise typer.Exit(result.exit_code or output.exit_code(result.error))
+            raise typer.Exit(result.exit_code or output.to_exit_code(result.error))
         if result.exit_code:
             raise typer.Exit(result.exit_code)
 

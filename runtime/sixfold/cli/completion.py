@@ -70,9 +70,9 @@ def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
     from sixfold.cli import base, user_code
     from sixfold.errors import SixfoldError
 
-    apps = base.settings(ctx).apps
+    apps = base.get_settings(ctx).apps
     if not apps:
-        system = base.running_system(ctx)
+        system = base.find_running_system(ctx)
         return system.functions if system else ()
     try:
         with contextlib.redirect_stdout(io.StringIO()):  # the shell would read what an app prints

@@ -164,7 +164,7 @@ async def _find_function(ctx: typer.Context, event_bus: bus.Bus, name: str) -> A
     """
     catalog = base.get_catalog(ctx)
     if name not in catalog.functions:
-        unlisted = await dead_letters.unknown_functions(event_bus, catalog.functions.values())
+        unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
         if name in unlisted:
             return unlisted[name]
     return catalog.function(name)
@@ -173,7 +173,7 @@ async def _find_function(ctx: typer.Context, event_bus: bus.Bus, name: str) -> A
 async def _check_offsets(letters: dead_letters.DeadLetters, name: str, offsets: set[int] | None) -> None:
     """Raises UsageError unless each of `offsets` is the offset of an unhandled dead letter of the function `name`."""
     if offsets:
-        missing = sorted(offsets - {stored_letter.number async for stored_letter in letters.letters()})
+        missing = sorted(offsets - {stored_letter.number async for stored_letter in letters.iter_letters()})
         if missing:
             raise UsageError(f"{name} has no unhandled dead letter {missing[0]}; `sixfold dlq list {name}` lists them")
 
@@ -186,14 +186,14 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
         if name:
             functions = [await _find_function(ctx, event_bus, name)]
         else:
-            unlisted = await dead_letters.unknown_functions(event_bus, catalog.functions.values())
+            unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
             functions = [*catalog.functions.values(), *unlisted.values()]
         with output.open_row_printer(as_json=as_json, render=_render_table) as rows:
             for function in functions:
                 if function.dead_letter_topic not in topics:
                     continue
                 async with dead_letters.DeadLetters(event_bus, function) as letters:
-                    async for stored_letter in letters.letters(handled=include_all):
+                    async for stored_letter in letters.iter_letters(handled=include_all):
                         rows.add(
                             _build_row(
                                 stored_letter.number,

@@ -165,7 +165,7 @@ def _check_formats(settings: base.Settings) -> Iterator[Problem]:
 
 
 def _check_platform(catalog: Catalog) -> Iterator[Problem]:
-    if warning := capability.platform_warning(catalog.capabilities):
+    if warning := capability.format_platform_warning(catalog.capabilities):
         yield Problem.from_error(warning, is_warning=True)
 
 
@@ -283,7 +283,7 @@ class _SystemChecks:
         existing = self._topics
         if existing is None:
             raise _SkippedError("the bus cannot be read")
-        declared = {spec.name: spec for spec in self._catalog.topics_on(existing)}
+        declared = {spec.name: spec for spec in self._catalog.resolve_topics(existing)}
         for step in topics.plan(declared.values(), existing).steps:
             if step.action != "create":
                 changes = [f"{name} is {old}, expected {new}" for name, (old, new) in step.changes.items()]
@@ -293,7 +293,7 @@ class _SystemChecks:
                 yield Problem(f"topic {step.topic}: {', '.join(changes)}", fix, is_warning=is_harmless)
         specs = {**declared, **existing}
         for function in self._catalog.user_functions:
-            sources = set(function.sources_among(specs)) - {function.retry_topic, topics.TICKS.name}
+            sources = set(function.resolve_sources(specs)) - {function.retry_topic, topics.TICKS.name}
             counts = {name: specs[name].partitions for name in sorted(sources) if name in specs}
             if function.has_keyed_state and len(set(counts.values())) > 1:
                 details = ", ".join(f"{name} has {count}" for name, count in counts.items())
@@ -348,7 +348,7 @@ async def doctor(
     Example:  sixfold doctor --json
     """
     with Wait("running the checks"):
-        results = await run_checks(base.settings(ctx), port)
+        results = await run_checks(base.get_settings(ctx), port)
     has_fault = any(result.status == "fault" for result in results)
     return Result(results, Markup(_format_report(results)), exit_code=int(has_fault))
 
@@ -383,10 +383,10 @@ def upgrade(
     """
     if not check:
         raise errors.UsageError("no data has to be converted for this version; run `sixfold upgrade --check`")
-    settings = base.settings(ctx)
+    settings = base.get_settings(ctx)
     if not settings.data_dir.is_dir():
         raise errors.UsageError(f"there is no data directory {settings.data_dir}; name it with --data-dir")
-    with progress.reporting(), Wait("reading the data directory"):
+    with progress.report_waits(), Wait("reading the data directory"):
         findings = formats.check(settings.data_dir, settings.bus_url, base.get_catalog(ctx), outside=True)
     stamp = formats.read(settings.data_dir)
     is_readable = all(finding.verdict != "rejected" for finding in findings)

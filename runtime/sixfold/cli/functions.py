@@ -144,11 +144,11 @@ def functions(
     Example:  sixfold functions --json
     """
     rows = sorted(base.functions(ctx), key=lambda function: not function.is_user_function)
-    system = base.running_system(ctx)
+    system = base.find_running_system(ctx)
     running = (
         base.run(_read_status_from_bus(ctx))
         if system is None
-        else _fetch_status_from_gateway(system, base.settings(ctx).data_dir)
+        else _fetch_status_from_gateway(system, base.get_settings(ctx).data_dir)
     )
     names = {row.name for row in rows}
     others = [function for name, function in sorted(running.items()) if name not in names and function.status != "idle"]
@@ -186,7 +186,7 @@ async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:
 
 async def _read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:
     """Returns each running function's status by name, as reported on the bus. Prints a warning if the bus fails."""
-    settings = base.settings(ctx)
+    settings = base.get_settings(ctx)
     if settings.bus_url == base.BUS_URL and not (settings.data_dir / "bus").exists():
         return {}
     statuses = {}
@@ -212,7 +212,7 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
 
     host = system.gateway_url.removeprefix("http://")
     secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
-    headers = sigv4.signed_headers(
+    headers = sigv4.build_auth_headers(
         credentials.BOOTSTRAP.removesuffix(".token"),
         secret,
         sigv4.Request("GET", "/functions", "", [("host", host)]),
@@ -286,15 +286,15 @@ def top(
     with Wait(
         "measuring the functions" if once else f"updating every {interval:g} s; stop with Ctrl-C", is_endless=not once
     ):
-        base.run(_top(ctx, once=once, interval_s=interval, as_json=as_json))
+        base.run(_run_top(ctx, once=once, interval_s=interval, as_json=as_json))
 
 
 @contextlib.asynccontextmanager
 async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[FunctionsResponse]]]:
     """Yields a callable that fetches the status of all functions: from the gateway if one runs, else from the bus."""
-    system = system_file.read(base.settings(ctx).data_dir)
-    if system is not None and system.bus_url == base.settings(ctx).bus_url:
-        async with await base.gateway_client(ctx) as client:
+    system = system_file.read(base.get_settings(ctx).data_dir)
+    if system is not None and system.bus_url == base.get_settings(ctx).bus_url:
+        async with await base.open_gateway_client(ctx) as client:
             yield functools.partial(fetch_status, client)
         return
     from sixfold.gateway.function_monitor import FunctionMonitor
@@ -328,7 +328,7 @@ async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Fu
             await monitor.stop()
 
 
-async def _top(ctx: typer.Context, *, once: bool, interval_s: float, as_json: bool) -> None:
+async def _run_top(ctx: typer.Context, *, once: bool, interval_s: float, as_json: bool) -> None:
     async with _source(ctx) as fetch:
         snapshot = await fetch()
         if once or as_json or not (output.console.is_terminal and sys.stdin.isatty()):
@@ -369,8 +369,8 @@ def _render_screen(functions: list[FunctionStatus], note: str) -> Group:
     rows = max(1, output.console.size.height - _HEAD_LINES)
     unhealthy_count = sum(not function.is_healthy for function in functions)
     head = f"{len(functions)} functions, {unhealthy_count} unhealthy, {sum(function.lag or 0 for function in functions):,} unhandled records"
-    more = f"; {len(functions) - rows} more below" if len(functions) > rows else ""
-    foot = note or f"q ends{more}"
+    suffix = f"; {len(functions) - rows} more below" if len(functions) > rows else ""
+    foot = note or f"q ends{suffix}"
     return Group(Text(head), render_table(functions[:rows]), Text(foot, style="red" if note else "dim"))
 
 

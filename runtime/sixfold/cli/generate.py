@@ -26,7 +26,7 @@ from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.devtools import asyncapi as asyncapi_document
 from sixfold.devtools import event_class
-from sixfold.devtools.kafka_acls import PRINCIPAL, required_grants, to_commands, to_strimzi
+from sixfold.devtools.kafka_acls import PRINCIPAL, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
 from sixfold.schema_registry import NotRegisteredError
 from sixfold.schema_registry.settings import RegistrySettings
@@ -62,20 +62,22 @@ def acl(
     Example:  sixfold kafka-acls pipeline.source --format json
     """
     catalog = base.get_catalog(ctx)
-    selected = [catalog.function(name) for name in functions or ()] or base.selected_functions(ctx)
+    selected = [catalog.function(name) for name in functions or ()] or base.select_functions(ctx)
     if not template.startswith("User:"):
         raise UsageError(f"--principal-template {template!r}: expected a text that starts with User:")
     names = [spec.name for spec in catalog.topics]
-    keys = encryption.key_topics()
+    keys = encryption.get_key_topics()
     acl_grants = [
-        grant for function in selected for grant in required_grants(function, names, template=template, key_topics=keys)
+        grant
+        for function in selected
+        for grant in list_required_grants(function, names, template=template, key_topics=keys)
     ]
     if output_format is Format.JSON:
         text = f"{msgspec.json.encode(acl_grants).decode()}\n"
     elif output_format is Format.STRIMZI:
         text = yaml.safe_dump_all(to_strimzi(acl_grants, cluster=cluster), sort_keys=False)
     else:
-        bus_url = base.settings(ctx).bus_url
+        bus_url = base.get_settings(ctx).bus_url
         bootstrap = bus_url.removeprefix("kafka://") if bus_url.startswith("kafka://") else "$KAFKA"
         text = "".join(f"{line}\n" for line in to_commands(acl_grants, bootstrap=bootstrap, config=config))
     return Result(acl_grants, Verbatim(text))
@@ -98,8 +100,8 @@ def asyncapi(
     Example:  sixfold asyncapi --check asyncapi.yaml
     """
     catalog = base.get_catalog(ctx)
-    functions = base.selected_functions(ctx)
-    bus_url = base.settings(ctx).bus_url
+    functions = base.select_functions(ctx)
+    bus_url = base.get_settings(ctx).bus_url
     document = asyncapi_document.build_document(
         functions,
         catalog.topics,

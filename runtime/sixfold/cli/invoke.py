@@ -132,7 +132,7 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
     The process gets no bus if `emit` is false and the embedded bus does not exist yet. So a dry run does not create the
     bus.
     """
-    settings = base.settings(ctx)
+    settings = base.get_settings(ctx)
     if emit or settings.bus_url != base.BUS_URL or (settings.data_dir / "bus").exists():
         async with base.process(ctx) as process:
             yield process
@@ -147,7 +147,7 @@ async def _process(ctx: typer.Context, *, emit: bool) -> AsyncIterator[Process]:
 def _read(event: str) -> bytes:
     try:
         if event == "-":
-            with base.standard_input() as file:
+            with base.open_standard_input() as file:
                 data = file.read(EVENT_BYTES_MAX + 1)
         else:
             with Path(event).open("rb") as file:

@@ -33,7 +33,7 @@ class LivenessMonitor:
         """Whether `sixfold run` or another program may do the work although no system runs."""
 
     @contextlib.asynccontextmanager
-    async def watching(self) -> AsyncIterator[None]:
+    async def watch(self) -> AsyncIterator[None]:
         """Cancels the `async with` block and raises ProcessDownError when it waits for a process that is down."""
         scope = asyncio.timeout(None)
 
@@ -59,7 +59,7 @@ class LivenessMonitor:
         while True:
             await self._clock.sleep(CHECK_INTERVAL_S)
             earlier_suspects, suspects = suspects, []
-            for wait in waits.current():
+            for wait in waits.list_current():
                 problem = await self._diagnose(wait.needs) if wait.needs else ""
                 if not problem:
                     continue
@@ -80,4 +80,4 @@ class LivenessMonitor:
         except control.ControlError:
             return ""
         self._may_run_unsupervised = False
-        return status.problem(name)
+        return status.describe_problem(name)

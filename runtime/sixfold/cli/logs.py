@@ -58,7 +58,7 @@ def logs(
 
     Example:  sixfold logs --function deploy.start --follow
     """
-    directory = base.settings(ctx).data_dir / DIRECTORY
+    directory = base.get_settings(ctx).data_dir / DIRECTORY
     keep = _build_filter(level, function, _parse_since(since, clocks.SystemClock()))
     log_paths = _select_logs(names or (), directory)
     # Open them before reading the last lines, so that no line is missed in between.
@@ -66,7 +66,7 @@ def logs(
     lines = (
         [line for name, path in log_paths.items() for line in read_last_lines(name, path, count, keep)] if count else []
     )
-    _print(sorted(lines, key=_time)[-count:], as_json=as_json)
+    _print(sorted(lines, key=_get_time)[-count:], as_json=as_json)
     if follow:
         with Wait("waiting for new log lines; stop with Ctrl-C", is_endless=True):
             base.run(_follow(followers, names or (), directory, keep, as_json=as_json))
@@ -111,7 +111,7 @@ def _build_filter(level: Level, function: str, since: str) -> LineFilter:
     return keep
 
 
-def _time(line: LogLine) -> str:
+def _get_time(line: LogLine) -> str:
     return line.at
 
 
@@ -129,7 +129,7 @@ async def _follow(
             if name not in followers:
                 followers[name] = LogFollower(name, path, from_start=True)
         lines = [line for follower in followers.values() for line in follower.read() if keep(line)]
-        _print(sorted(lines, key=_time), as_json=as_json)
+        _print(sorted(lines, key=_get_time), as_json=as_json)
         await clock.sleep(POLL_INTERVAL_S)
 
 

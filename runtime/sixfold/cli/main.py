@@ -62,11 +62,11 @@ class LazyGroup(typer.core.TyperGroup):
         return _add_global_options(load(cmd_name, entry), self.params)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        with self._summary_mode():
+        with self._use_summary_mode():
             super().format_help(ctx, formatter)
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
-        with self._summary_mode():
+        with self._use_summary_mode():
             return super().shell_complete(ctx, incomplete)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -80,7 +80,7 @@ class LazyGroup(typer.core.TyperGroup):
         return super().resolve_command(ctx, args)
 
     @contextmanager
-    def _summary_mode(self) -> Iterator[None]:
+    def _use_summary_mode(self) -> Iterator[None]:
         self._is_summarizing = True
         try:
             yield
@@ -89,7 +89,7 @@ class LazyGroup(typer.core.TyperGroup):
 
 
 _GLOBAL_OPTIONS = ("data_dir", "bus", "app")
-"""The parameters of `root` that may also follow a command. `base.settings` reads their values."""
+"""The parameters of `root` that may also follow a command. `base.get_settings` reads their values."""
 _COPY_PREFIX = "global_"
 """Distinguishes the name of a global option's copy from the names of a command's own parameters."""
 
@@ -356,7 +356,7 @@ def _call_and_report_errors(args: list[str], call: Callable[[], Any]) -> Any:
             failure = errors.SixfoldError(f"{path}{root_cause.strerror}")
         if failure is not None:
             output.print_error(failure)
-            sys.exit(output.exit_code(failure))
+            sys.exit(output.to_exit_code(failure))
         output.errors.print(f"error: {type(error).__name__}: {error}", markup=False, highlight=False, soft_wrap=True)
         traceback_note = _write_traceback(error, args)
         output.errors.print(f"Internal error. {traceback_note}.", markup=False, highlight=False, soft_wrap=True)

@@ -91,7 +91,7 @@ def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
 
 def _format_time(time_ms: int) -> str:
     try:
-        return cloudevents.rfc3339(time_ms).decode()
+        return cloudevents.format_rfc3339(time_ms).decode()
     except (ValueError, OverflowError, OSError):  # after the year 9999: its producer counts in smaller units
         return str(time_ms)
 
@@ -178,7 +178,7 @@ def unwrap_group(error: BaseException) -> BaseException:
 def fail(error: SixfoldError) -> NoReturn:
     """Prints `error` and exits with its exit code."""
     print_error(error)
-    raise typer.Exit(exit_code(error))
+    raise typer.Exit(to_exit_code(error))
 
 
 def print_error(error: SixfoldError) -> None:
@@ -186,7 +186,7 @@ def print_error(error: SixfoldError) -> None:
     errors.print(f"[bold red]error:[/bold red] {escape(str(error))}", highlight=False, soft_wrap=True)
 
 
-def exit_code(error: SixfoldError) -> int:
+def to_exit_code(error: SixfoldError) -> int:
     """2 for a UsageError, 1 for any other error."""
     return 2 if isinstance(error, UsageError) else 1
 

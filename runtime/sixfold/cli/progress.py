@@ -64,7 +64,7 @@ class ProgressReporter:
     def tick(self) -> None:
         """Shows the current waits if that is due."""
         now_s = self._clock.monotonic()
-        self._first_seen_s = {wait: self._first_seen_s.get(wait, now_s) for wait in waits.current()}
+        self._first_seen_s = {wait: self._first_seen_s.get(wait, now_s) for wait in waits.list_current()}
         if now_s < self._due_s:
             return
         text, endless = self._describe(now_s)  # without the lock, because a reason may be slow
@@ -137,7 +137,7 @@ class _ReportedStream:
 
 
 @contextlib.contextmanager
-def reporting() -> Iterator[None]:
+def report_waits() -> Iterator[None]:
     """Shows the waits of this process during the `with` block. It may be nested.
 
     A thread does this, so it also works during blocking calls. Do not fork inside the block.

@@ -57,10 +57,10 @@ def build_sample(cls: type[Event]) -> dict[str, Any]:
     if path.is_file():
         stored_sample: dict[str, Any] = json.loads(path.read_text())
         return stored_sample
-    return _sample_struct(cls, ())
+    return _build_sample_struct(cls, ())
 
 
-def _sample_struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
+def _build_sample_struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, Any]:
     hints = typing.get_type_hints(cls)
     data: dict[str, Any] = {}
     for field in msgspec.structs.fields(cls):
@@ -69,11 +69,11 @@ def _sample_struct(cls: type[Any], outer: tuple[type[Any], ...]) -> dict[str, An
         elif field.default_factory is not msgspec.NODEFAULT:
             data[field.encode_name] = msgspec.to_builtins(field.default_factory())
         else:
-            data[field.encode_name] = _sample_value(hints[field.name], field.name, (*outer, cls))
+            data[field.encode_name] = _build_sample_value(hints[field.name], field.name, (*outer, cls))
     return data
 
 
-def _sample_value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
+def _build_sample_value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
     """Returns a sample JSON value of the type `hint`, for the field `name`.
 
     `outer` lists the struct types that enclose the field. A list or map of such a type stays empty, to end the
@@ -87,14 +87,14 @@ def _sample_value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
     if origin in (typing.Union, UnionType):
         return None
     if origin in (list, tuple):
-        return [] if arguments[0] in outer else [_sample_value(arguments[0], name, outer)]
+        return [] if arguments[0] in outer else [_build_sample_value(arguments[0], name, outer)]
     if origin is dict:
-        return {} if arguments[1] in outer else {"name": _sample_value(arguments[1], name, outer)}
+        return {} if arguments[1] in outer else {"name": _build_sample_value(arguments[1], name, outer)}
     if origin is typing.Literal:
         return arguments[0]
     if isinstance(hint, type) and issubclass(hint, enum.Enum):
         return next(iter(hint)).value
-    return _sample_struct(hint, outer)
+    return _build_sample_struct(hint, outer)
 
 
 CHECKED_BYTES_MAX = 64 * 1024 * 1024
@@ -323,7 +323,7 @@ class _Encoder:
 def _read_lines(file: str) -> Iterator[tuple[int, bytes]]:
     """Yields the lines of `file` with their numbers. A line longer than `LINE_BYTES_MAX` comes in several parts."""
     try:
-        with base.standard_input() if file == "-" else Path(file).open("rb") as stream:
+        with base.open_standard_input() if file == "-" else Path(file).open("rb") as stream:
             yield from enumerate(iter(functools.partial(stream.readline, LINE_BYTES_MAX + 1), b""), 1)
     except OSError as error:
         raise UsageError(f"cannot read {file}: {error.strerror}") from error
@@ -402,7 +402,7 @@ class _PublishTracker:
 async def _store(
     process: Process, ahead: list[RecordChunk], chunks: AsyncIterator[RecordChunk], tracker: _PublishTracker
 ) -> None:
-    """Publishes all input records, part by part, and notes the stored records in the tracker `tracker`.
+    """Publishes all input records, part by part, and notes the stored records in `tracker`.
 
     `ahead` holds the first part, and `chunks` yields the rest. An error's message says which input lines were stored.
     """

@@ -24,7 +24,7 @@ from sixfold.cli.command import Result, command
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
-from sixfold.devtools.shadow import Report, Shadow, default_run_id
+from sixfold.devtools.shadow import Report, Shadow, generate_run_id
 from sixfold.errors import UsageError, unknown_name_error
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -250,13 +250,13 @@ def shadow(
     if identifier is not None and not IDENTIFIER.fullmatch(identifier):
         raise UsageError(f"--id {identifier!r}: expected up to 64 letters, digits, - and _")
     version = invoke.resolve_function(ctx, new)
-    report = base.run(_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
+    report = base.run(_run_shadow(ctx, version, against, count, seconds, identifier, as_json=as_json))
     counts = {name: getattr(report, name) for name in ("handled", "compared", "skipped", "differing", "waiting")}
     data = {"function": against, **counts, "differences": report.differences}
-    return Result(data, _shadow_summary(counts), exit_code=1 if report.differing else 0)
+    return Result(data, _format_shadow_summary(counts), exit_code=1 if report.differing else 0)
 
 
-async def _shadow(
+async def _run_shadow(
     ctx: typer.Context,
     new: AnyFunction,
     against: str,
@@ -282,7 +282,7 @@ async def _shadow(
                 "function", against, catalog.functions, "start it first (`sixfold functions --all` lists all)"
             )
         process = Process(name="shadow", data_dir=cli_process.data_dir, registry=registry, bus=cli_process.bus)
-        name = identifier or default_run_id(clocks.SystemClock())
+        name = identifier or generate_run_id(clocks.SystemClock())
         shadow_run = Shadow(
             new,
             running,
@@ -304,7 +304,7 @@ def _print_difference(difference: Difference) -> None:
     output.print_view(format_difference(difference))
 
 
-def _shadow_summary(counts: dict[str, Any]) -> Text:
+def _format_shadow_summary(counts: dict[str, Any]) -> Text:
     text = Text(f"{counts['compared']:,} records compared: ")
     if counts["differing"]:
         text.append(f"{counts['differing']:,} differ", style="bold red")

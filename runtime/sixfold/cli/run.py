@@ -181,7 +181,7 @@ def _detach(data_dir: Path) -> Callable[[], None]:
             signal.signal(signal_number, lambda signal_number, _: sys.exit(128 + signal_number))
         reason = f"your code is being imported, or see the logs in {data_dir / logs.DIRECTORY}"
         try:
-            with progress.reporting(), Wait("waiting for the functions to start", reason):
+            with progress.report_waits(), Wait("waiting for the functions to start", reason):
                 is_ready = os.read(read_fd, 1)
         except BaseException:  # the child has its own session, and no command could find it yet
             os.kill(child, signal.SIGTERM)
@@ -274,7 +274,7 @@ def run(
         raise _usage_error(
             "--lambda runs one process; omit --workers and --member-prefix, and start the command several times"
         )
-    cli_settings = base.settings(ctx)
+    cli_settings = base.get_settings(ctx)
     runs_apps = not (requested_names or run_all or handler)
     if runs_apps:
         requested_names = list(cli_settings.apps)
@@ -392,7 +392,7 @@ def _needs_child_processes(functions: Sequence[AnyFunction], processes: _Process
 
 def _list_user_consumers(functions: Sequence[AnyFunction]) -> Sequence[str]:
     """Returns the names of the user's functions that consume a topic. Each runs in its own process."""
-    return plan.consuming_functions(function for function in functions if not _is_installed(function))
+    return plan.list_consuming_functions(function for function in functions if not _is_installed(function))
 
 
 def _run_child_processes(
@@ -408,7 +408,7 @@ def _run_child_processes(
     apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
     settings = plan.Settings(data_dir=data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
     commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if run_all else {}
-    names = _list_user_consumers(functions) if run_all else plan.consuming_functions(functions)
+    names = _list_user_consumers(functions) if run_all else plan.list_consuming_functions(functions)
     commands |= {name: plan.run_command(settings, name) for name in names}
     return base.serve(
         function_processes.run_processes(
@@ -513,13 +513,13 @@ def _build_service_entrypoint(
             raise _usage_error(f"{service.name} needs the option --{option}, for example `--{option} {example}`")
     run_service = functools.partial(plan.run_gateway, catalog=catalog) if service is plan.GATEWAY else service.run
     return entrypoint.Entrypoint(
-        name=plan.instance_name(service, options),
+        name=plan.format_instance_name(service, options),
         data_dir=cli_settings.data_dir,
         registry=catalog.events_only.registry,
         run=run_service,
         bus_url=cli_settings.bus_url if service.bus else None,
         options=options,
-        topics=catalog.topics_to_create,
+        topics=catalog.list_topics_to_create,
     )
 
 
@@ -596,11 +596,11 @@ async def _run_worker(
     if run_all:
         functions = (*functions, invoke.build_invoker(functions))
     # The others are only invoked, or run in their own processes.
-    separate_functions = plan.consuming_functions(user_catalog.user_functions) if run_all else ()
+    separate_functions = plan.list_consuming_functions(user_catalog.user_functions) if run_all else ()
     functions = tuple(
         function
         for function in functions
-        if function.name in plan.consuming_functions(functions) and function.name not in separate_functions
+        if function.name in plan.list_consuming_functions(functions) and function.name not in separate_functions
     )
     # with an explicit selection, an import error ends the command; otherwise, imports are done before the first event
     if not run_all:

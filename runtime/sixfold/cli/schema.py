@@ -21,7 +21,13 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.schema_registry import registration, resolver
 from sixfold.schema_registry.registration import RegistrationStep
-from sixfold.schema_registry.settings import RegistrySettings, SubjectStrategy, from_environment, subject_name, with_url
+from sixfold.schema_registry.settings import (
+    RegistrySettings,
+    SubjectStrategy,
+    format_subject_name,
+    from_environment,
+    with_url,
+)
 from sixfold_events import DecodeError, Event, EventDefinitionError, avro, canonical, compatibility
 from sixfold_events.compatibility import Level
 
@@ -52,20 +58,20 @@ def select_classes(ctx: typer.Context, directory: Path | None) -> tuple[Path, li
     These are the classes of `--app`, or all classes if that option is not set. A class that writes JSON has an Avro
     schema too, which describes its fields. A class is omitted with a warning if Avro has no type for a field.
     """
-    base.selected_functions(ctx)  # without the services, Sixfold's own frozen schemas have no classes
+    base.select_functions(ctx)  # without the services, Sixfold's own frozen schemas have no classes
     catalog = base.get_catalog(ctx)
     classes = [cls for cls in catalog.events.values() if _is_described(cls)]
     if catalog.user_functions:
         installed = set(load_catalog().events.values())
         classes = [cls for cls in classes if cls not in installed]
-    return directory or _default_directory(ctx), classes
+    return directory or _get_default_directory(ctx), classes
 
 
-def _default_directory(ctx: typer.Context) -> Path:
+def _get_default_directory(ctx: typer.Context) -> Path:
     """Returns `schemas` beside the first app, or the directory of Sixfold's own schemas if there is no app."""
     if not base.get_catalog(ctx).user_functions:
         return SCHEMAS
-    module_path = base.settings(ctx).apps[0].partition(":")[0]
+    module_path = base.get_settings(ctx).apps[0].partition(":")[0]
     return (Path(module_path).absolute().parent if module_path.endswith(".py") else Path.cwd()) / "schemas"
 
 
@@ -91,7 +97,7 @@ async def opened(ctx: typer.Context, settings: RegistrySettings) -> AsyncIterato
     """Yields an open client for the schema registry in `settings`, and closes it afterwards."""
     from sixfold.schema_registry.client import RegistryClient
 
-    async with RegistryClient(settings, data_dir=base.settings(ctx).data_dir) as client:
+    async with RegistryClient(settings, data_dir=base.get_settings(ctx).data_dir) as client:
         yield client
 
 
@@ -101,7 +107,7 @@ async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.Sc
     Returns None if no registry is configured.
     """
     process = Process(
-        name="cli", data_dir=base.settings(ctx).data_dir, registry=base.get_catalog(ctx).events_only.registry
+        name="cli", data_dir=base.get_settings(ctx).data_dir, registry=base.get_catalog(ctx).events_only.registry
     )
     try:
         return await resolver.get_schema_prefix(process, cls)
@@ -219,7 +225,7 @@ async def _resolve_pair(
     ctx: typer.Context, old: str, new: str | None, directory: Path | None, registry: str | None
 ) -> tuple[_NamedSchema, _NamedSchema]:
     catalog = base.get_catalog(ctx)
-    schemas_dir = directory or _default_directory(ctx)
+    schemas_dir = directory or _get_default_directory(ctx)
     if new is None:
         name, at, _ = old.partition("@")
         cls = catalog.event(name)
@@ -330,7 +336,7 @@ async def register(
     settings = resolve_registry_settings(os.environ, registry)
     steps = await _register(ctx, types or [], settings, strategy or settings.subjects, directory, apply=apply)
     is_incompatible = any(step.action == "incompatible" for step in steps)
-    return Result(steps, _registration_table(steps, apply=apply), exit_code=int(is_incompatible))
+    return Result(steps, _build_registration_table(steps, apply=apply), exit_code=int(is_incompatible))
 
 
 async def _register(
@@ -354,14 +360,16 @@ async def _register(
     if not schemas:
         raise errors.UsageError("no frozen schemas to register; run `sixfold schema freeze` first")
     async with opened(ctx, settings) as client:
-        subjects = [subject_name(strategy, frozen_schema.topic, frozen_schema.schema) for frozen_schema in schemas]
+        subjects = [
+            format_subject_name(strategy, frozen_schema.topic, frozen_schema.schema) for frozen_schema in schemas
+        ]
         steps = registration.plan(schemas, strategy, await registration.fetch_subjects(client, subjects))
         if not apply or any(step.action == "incompatible" for step in steps):
             return steps
         return await registration.apply(client, steps, schemas)
 
 
-def _registration_table(steps: list[RegistrationStep], *, apply: bool) -> RenderableType:
+def _build_registration_table(steps: list[RegistrationStep], *, apply: bool) -> RenderableType:
     table = Table("Event type", "Version", "Subject", "Id", "")
     table.columns[0].overflow = table.columns[2].overflow = "fold"
     for step in steps:

@@ -54,8 +54,8 @@ async def status(ctx: typer.Context) -> Result:
 
     Example:  sixfold status --json
     """
-    detached = function_processes.read_detached_status(base.settings(ctx).data_dir)
-    system_status, functions = await _status(ctx, detached)
+    detached = function_processes.read_detached_status(base.get_settings(ctx).data_dir)
+    system_status, functions = await _fetch_status(ctx, detached)
     views: list[View] = [render_table(system_status)]
     if detached is not None and system_status.pid == detached.pid:
         views.append("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
@@ -68,7 +68,7 @@ async def status(ctx: typer.Context) -> Result:
     return Result({**msgspec.structs.asdict(system_status), "functions": functions}, views)
 
 
-async def _status(
+async def _fetch_status(
     ctx: typer.Context, detached: SystemStatus | None
 ) -> tuple[SystemStatus, list[FunctionStatus] | None]:
     """Returns the supervisor's status of the processes and the gateway's status of the functions.
@@ -76,7 +76,7 @@ async def _status(
     The first value includes the processes of `detached`. The second is None if no gateway responds.
     """
     try:
-        system_status = await control.send_request(base.settings(ctx).data_dir, "status", timeout_s=10.0)
+        system_status = await control.send_request(base.get_settings(ctx).data_dir, "status", timeout_s=10.0)
     except control.NoSystemError:
         if detached is None:
             raise
@@ -88,7 +88,7 @@ async def _status(
     from sixfold.cli import functions
 
     try:
-        async with asyncio.timeout(_GATEWAY_WAIT_S), await base.gateway_client(ctx) as client:
+        async with asyncio.timeout(_GATEWAY_WAIT_S), await base.open_gateway_client(ctx) as client:
             return system_status, (await functions.fetch_status(client)).functions
     except Exception as error:
         if output.as_failure(error) is None and not isinstance(error, TimeoutError):
@@ -120,12 +120,12 @@ async def down(ctx: typer.Context) -> Result:
 
     Example:  sixfold down
     """
-    await _down(ctx)
+    await _stop_system(ctx)
     return Result({"stopped": True}, "the system is stopped")
 
 
-async def _down(ctx: typer.Context) -> None:
-    data_dir = base.settings(ctx).data_dir
+async def _stop_system(ctx: typer.Context) -> None:
+    data_dir = base.get_settings(ctx).data_dir
     functions_ran = await function_processes.stop_detached(data_dir)
     try:
         system_status = await control.send_request(data_dir, "down", timeout_s=10.0)
@@ -148,7 +148,7 @@ def _describe_pending(data_dir: Path) -> str:
 
 
 async def _send_request(ctx: typer.Context, action: control.Action, names: list[str]) -> Result:
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     if system_file.read_if_running(data_dir) is None and function_processes.read_detached_status(data_dir) is not None:
         raise UsageError(
             f"`sixfold {action}` controls the processes of `sixfold up`, but those on {data_dir} belong to `sixfold run "
@@ -206,7 +206,7 @@ class StartupProgress:
             self._live = Live(Spinner("dots", "opening the bus"), console=self._console, transient=True)
             self._live.start()
         elif not self._is_detached:
-            self._reporting.enter_context(progress.reporting())
+            self._reporting.enter_context(progress.report_waits())
             self._reporting.enter_context(self._wait)
         return self
 
@@ -286,7 +286,7 @@ def up(
 
     Example:  sixfold up --bus kafka://127.0.0.1:9092 --port 6480
     """
-    cli_settings = base.settings(ctx)
+    cli_settings = base.get_settings(ctx)
     settings = plan.Settings(
         data_dir=cli_settings.data_dir,
         bus_url=cli_settings.bus_url,
@@ -300,8 +300,8 @@ def up(
     if dashboard and plan.GATEWAY.name in settings.without:
         raise UsageError("--dashboard needs the gateway; omit --without gateway")
     zones.check(settings.bus_url)
-    if zones.home_url():
-        settings = plan.outside_home(settings, capability.discover())
+    if zones.get_home_url():
+        settings = plan.adapt_outside_home(settings, capability.discover())
     server = None
     if not dry_run:
         formats.require_readable(settings.data_dir, settings.bus_url, load_catalog(only=settings.only))
@@ -316,13 +316,15 @@ def up(
         _ = catalog.registry  # rejects their event classes here, and not in each process
     if dry_run:
         specs = plan.plan(
-            catalog.capabilities, settings, own_functions=plan.consuming_functions(catalog.user_functions)
+            catalog.capabilities, settings, own_functions=plan.list_consuming_functions(catalog.user_functions)
         )
         Result(specs, _render_plan(specs)).print(as_json=as_json)
         return
     if not detach:
         _print_warnings(settings)
-    base.serve(_up(settings, catalog, server, as_json=as_json or detach, is_detached=detach, dashboard=dashboard))
+    base.serve(
+        _run_system(settings, catalog, server, as_json=as_json or detach, is_detached=detach, dashboard=dashboard)
+    )
 
 
 def _print_warnings(settings: plan.Settings) -> None:
@@ -330,7 +332,7 @@ def _print_warnings(settings: plan.Settings) -> None:
         hint = f"Only the gateway and your functions start. To add the services: {extras.install_command('services')}"
         output.errors.print(hint, markup=False, soft_wrap=True, highlight=False)
     capabilities = load_catalog(only=settings.only).capabilities
-    if warning := capability.platform_warning(capabilities):
+    if warning := capability.format_platform_warning(capabilities):
         output.errors.print(f"[yellow]Not available[/yellow]: {escape(warning)}", soft_wrap=True, highlight=False)
         capabilities = tuple(
             installed_capability for installed_capability in capabilities if not installed_capability.needs_linux
@@ -342,7 +344,7 @@ def _print_warnings(settings: plan.Settings) -> None:
             output.errors.print(f"[yellow]Not protected[/yellow]: {escape(message)}", soft_wrap=True, highlight=False)
 
 
-async def _up(
+async def _run_system(
     settings: plan.Settings,
     catalog: Catalog,
     server: spawn.ForkServer | None,
@@ -457,7 +459,7 @@ def _detach(settings: plan.Settings, *, as_json: bool, dashboard: bool) -> None:
     wait = Wait(
         "starting the system", lambda: _describe_pending(settings.data_dir) or "loading the code and opening the bus"
     )
-    with os.fdopen(read_fd, "rb") as pipe, progress.reporting(), wait:
+    with os.fdopen(read_fd, "rb") as pipe, progress.report_waits(), wait:
         line = pipe.readline()
     if not line:
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

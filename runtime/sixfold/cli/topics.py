@@ -297,10 +297,12 @@ async def _plan_and_apply(
     bus = process.require_bus()
     catalog = base.get_catalog(ctx)
     existing = await bus.topics()
-    declared = {spec.name: spec for spec in catalog.topics_on(existing)}
+    declared = {spec.name: spec for spec in catalog.resolve_topics(existing)}
     user_functions = () if include_all else catalog.user_functions
     required_specs = (
-        required.required_topics(user_functions, catalog.topic_settings, existing) if user_functions else declared
+        required.collect_required_topics(user_functions, catalog.topic_settings, existing)
+        if user_functions
+        else declared
     )
     topic_plan = required.plan(
         required_specs.values(), existing, allow_partitions=allow_partitions, functions=catalog.functions.values()
@@ -321,13 +323,13 @@ async def _plan_and_apply(
 
 def _as_json(topic_plan: TopicPlan) -> dict[str, Any]:
     return {
-        "steps": [{"topic": step.topic, "action": step.action, **_details(step)} for step in topic_plan.steps],
+        "steps": [{"topic": step.topic, "action": step.action, **_describe_details(step)} for step in topic_plan.steps],
         "unknown": topic_plan.unknown,
         "unchanged": topic_plan.unchanged,
     }
 
 
-def _details(step: TopicStep) -> dict[str, Any]:
+def _describe_details(step: TopicStep) -> dict[str, Any]:
     if step.action == "create":
         return {"spec": step.spec}
     changes = {name: {"before": before, "after": after} for name, (before, after) in step.changes.items()}
@@ -436,7 +438,7 @@ def _resolve_topic(catalog: Catalog, name: str, existing: Mapping[str, bus.Topic
         return catalog.events[name].__event__.topic
     if catalog.topic(name) is not None:
         return name
-    own_topics = required.required_topics(catalog.user_functions, catalog.topic_settings, existing)
+    own_topics = required.collect_required_topics(catalog.user_functions, catalog.topic_settings, existing)
     advice = catalog.advise_app("`sixfold topics` lists all")
     raise unknown_name_error("topic", name, {*existing, *own_topics}, advice)
 

@@ -69,7 +69,7 @@ def load_functions(reference: str) -> tuple[AnyFunction, ...]:
         return value.functions
     if isinstance(value, types.ModuleType):
         apps = [member for member in vars(value).values() if isinstance(member, App)]
-        functions = tuple(function for app in apps for function in app.functions) or capability.functions_in(value)
+        functions = tuple(function for app in apps for function in app.functions) or capability.find_functions(value)
         if functions:
             return tuple(dict.fromkeys(functions))
         raise AppReferenceError(f"{reference}: contains no function; decorate one with @function(on=…)")
@@ -238,5 +238,5 @@ def _format_error(error: BaseException) -> str:
     """Formats `error` for a message, with the file and line of the user code that raised it."""
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error}"  # a syntax error contains its position, and no user code was running
-    location = tracebacks.user_code_location(error)
+    location = tracebacks.locate_user_code(error)
     return f"{type(error).__name__}: {error}" + (f" ({location})" if location else "")

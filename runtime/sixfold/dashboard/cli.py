@@ -38,7 +38,7 @@ def dashboard(
 
     Example:  sixfold dashboard
     """
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     if url is None:
         system = system_file.read_if_running(data_dir)
         if system is None or not system.gateway_url:

@@ -100,19 +100,25 @@ class Inventory:
         """Returns a cached snapshot of the functions and topics. Starts to refresh the cache if it is too old."""
         async with self._starting:
             now_s = self._process.clock.monotonic()
-            if self._snapshot is None or now_s - self._succeeded_s > max(_SNAPSHOT_AGE_S_MAX, 2 * self._age_s_max()):
+            if self._snapshot is None or now_s - self._succeeded_s > max(
+                _SNAPSHOT_AGE_S_MAX, 2 * self._compute_age_s_max()
+            ):
                 # The first view must be fast, so it shows the monitor's last result. The next update reads again.
                 self._snapshot = await self._read(
                     context, context.monitor.get_cached_statuses() or (await context.monitor.get_statuses())[0]
                 )
                 self._succeeded_s = self._process.clock.monotonic()
-                self._read_s = now_s - self._age_s_max() + (_FIRST_VIEW_S if self._age_s_max() > CACHE_TTL_S else 0.0)
-        if self._task is None and self._process.clock.monotonic() - self._read_s >= self._age_s_max():
+                self._read_s = (
+                    now_s
+                    - self._compute_age_s_max()
+                    + (_FIRST_VIEW_S if self._compute_age_s_max() > CACHE_TTL_S else 0.0)
+                )
+        if self._task is None and self._process.clock.monotonic() - self._read_s >= self._compute_age_s_max():
             self._task = asyncio.create_task(self._refresh(context), name="dashboard inventory")
             await asyncio.wait([self._task], timeout=_REFRESH_WAIT_S)
         return self._snapshot
 
-    def _age_s_max(self) -> float:
+    def _compute_age_s_max(self) -> float:
         return max(CACHE_TTL_S, len(self._snapshot.entries) / FUNCTIONS_PER_S if self._snapshot else 0.0)
 
     async def _refresh(self, context: DashboardContext) -> None:
@@ -138,11 +144,11 @@ class Inventory:
         for status in statuses:
             owner = owners.get(status.name, YOURS)
             if function := catalog.functions.get(status.name):
-                consumes = function.sources_among(topics) if function.topic_patterns else function.topics
+                consumes = function.resolve_sources(topics) if function.topic_patterns else function.topics
                 emits = tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
                 entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, function.tables)
             elif report := reports.get(status.name):
-                entries[status.name] = _entry_from_report(report, status)
+                entries[status.name] = _to_function_entry(report, status)
         return SystemSnapshot(entries, topics, await records.read_sizes(self._process, topics))
 
     async def count_dead_letters(self, snapshot: SystemSnapshot) -> dict[str, int]:
@@ -161,7 +167,7 @@ class Inventory:
             await asyncio.wait([task])
 
 
-def _entry_from_report(report: FunctionReport, status: FunctionStatus) -> FunctionEntry:
+def _to_function_entry(report: FunctionReport, status: FunctionStatus) -> FunctionEntry:
     topics = tuple(topic for topic in report.topics if topic != f"{report.function}.retry")
     function = dead_letters.create_placeholder(report.function, topics, report.dead_letter_topic or None)
     owner = "lambda" if report.function == _INVOKER else YOURS
@@ -188,11 +194,11 @@ _LOG_COLUMNS = ("timestamp", "process", "level", "event", "pid", "action")
 _TABS = {"": "Events", "dead-letters": "Dead letters", "state": "Tables and timers", "logs": "Attempts and logs"}
 
 
-def _function_link(name: str, tab: str = "", text: str = "") -> Link:
+def _link_to_function(name: str, tab: str = "", text: str = "") -> Link:
     return link(text or name, "functions", name=name, tab=tab)
 
 
-def _topic_link(name: str) -> Link:
+def _link_to_topic(name: str) -> Link:
     return link(name, "topics", name=name)
 
 
@@ -203,7 +209,7 @@ def _format_count(letters: int) -> str:
 # The overview.
 
 
-def overview(others: Sequence[Panel]) -> Panel:
+def build_overview(others: Sequence[Panel]) -> Panel:
     """Returns the panel for the dashboard's first page. It lists what needs attention in the panels `others`."""
     return Panel(name=OVERVIEW, title="Overview", group="", show=functools.partial(_show_overview, others))
 
@@ -238,7 +244,7 @@ async def _show_overview(others: Sequence[Panel], view: View) -> Page:
     async def system() -> list[Block]:
         try:
             async with asyncio.timeout(_NOTICES_S):
-                return await _system(view) if view.is_operator else []
+                return await _render_system(view) if view.is_operator else []
         except Exception as error:
             return [
                 Note(
@@ -255,7 +261,7 @@ async def _show_overview(others: Sequence[Panel], view: View) -> Page:
     return Page("Overview", [*page_blocks[:1], notices, *page_blocks[1:]])
 
 
-async def _system(view: View) -> list[Block]:
+async def _render_system(view: View) -> list[Block]:
     inventory, snapshot = await read_inventory(view)
     statuses, letter_counts = (
         [entry.status for entry in snapshot.entries.values()],
@@ -271,10 +277,10 @@ async def _system(view: View) -> list[Block]:
         Tile("Lag", sum(status.lag or 0 for status in statuses)),
         Tile("Dead letters", link(f"{sum(letter_counts.values()):,}", "dead-letters"), "bad" if letter_counts else ""),
     ]
-    return [Tiles(tiles), _system_graph(view, snapshot, letter_counts)]
+    return [Tiles(tiles), _build_system_graph(view, snapshot, letter_counts)]
 
 
-def _system_graph(view: View, snapshot: SystemSnapshot, letter_counts: dict[str, int]) -> blocks.Graph:
+def _build_system_graph(view: View, snapshot: SystemSnapshot, letter_counts: dict[str, int]) -> blocks.Graph:
     owners = sorted({entry.owner for entry in snapshot.entries.values()}, key=lambda entry: (entry != YOURS, entry))
     owner = view.query.get("of") or next(iter(owners), "")
     entries = [entry for entry in snapshot.entries.values() if entry.owner == owner]
@@ -286,16 +292,16 @@ def _system_graph(view: View, snapshot: SystemSnapshot, letter_counts: dict[str,
         )
     )
     drawn_entries = sorted(entries[:GRAPH_FUNCTIONS_MAX], key=lambda entry: entry.status.name)
-    more = (
+    suffix = (
         f" ({len(drawn_entries)} of {len(entries)} functions, those with problems first)"
         if len(entries) > len(drawn_entries)
         else ""
     )
     tabs = [link(owner_name, OVERVIEW, of=owner_name if owner_name != owners[0] else "") for owner_name in owners]
-    return _graph(f"Functions and topics{more}", drawn_entries, snapshot, letter_counts, tabs)
+    return _build_graph(f"Functions and topics{suffix}", drawn_entries, snapshot, letter_counts, tabs)
 
 
-def _graph(
+def _build_graph(
     title: str,
     entries: Sequence[FunctionEntry],
     snapshot: SystemSnapshot,
@@ -303,7 +309,9 @@ def _graph(
     tabs: Sequence[Link] = (),
 ) -> blocks.Graph:
     topics = list(dict.fromkeys(name for entry in entries for name in (*entry.consumes[:8], *entry.emits[:8])))
-    nodes = [blocks.Node(_topic_link(name), f"{snapshot.sizes.get(name, 0):,} records", round=True) for name in topics]
+    nodes = [
+        blocks.Node(_link_to_topic(name), f"{snapshot.sizes.get(name, 0):,} records", round=True) for name in topics
+    ]
     edges: list[tuple[int, int, bool]] = []
     for entry in entries:
         status, letters = entry.status, letter_counts.get(entry.status.name, 0)
@@ -327,7 +335,7 @@ def _graph(
         )
         edges += [(topics.index(name), len(nodes), bool(status.records_per_s)) for name in entry.consumes[:8]]
         edges += [(len(nodes), topics.index(name), bool(status.records_per_s)) for name in entry.emits[:8]]
-        nodes.append(blocks.Node(_function_link(status.name), " · ".join(parts), tone))
+        nodes.append(blocks.Node(_link_to_function(status.name), " · ".join(parts), tone))
     return blocks.Graph(title, nodes, edges, tabs)
 
 
@@ -344,14 +352,14 @@ async def _show_functions(view: View) -> Page:
     entries = sorted(snapshot.entries.values(), key=lambda entry: (entry.status.is_healthy, entry.owner != YOURS))
     rows = [
         (
-            _function_link(status.name),
+            _link_to_function(status.name),
             blocks.status(status.status),
             round(status.records_per_s, 1),
             status.lag,
             blocks.duration(status.age_s),
             blocks.duration(status.p99_s),
             status.failures,
-            _function_link(status.name, "dead-letters", _format_count(letter_counts[status.name]))
+            _link_to_function(status.name, "dead-letters", _format_count(letter_counts[status.name]))
             if status.name in letter_counts
             else 0,
         )
@@ -373,7 +381,7 @@ async def _show_function(
         Tile(f"Failed of {status.attempts:,} attempts", status.failures, "warning" if status.retrying else ""),
         Tile(
             "Dead letters",
-            _function_link(status.name, "dead-letters", _format_count(letters)),
+            _link_to_function(status.name, "dead-letters", _format_count(letters)),
             "bad" if letters else "",
         ),
     ]
@@ -385,24 +393,26 @@ async def _show_function(
     if tab == "dead-letters":
         page_blocks.append(await _build_letters_table(view, entry.function))
     elif tab == "state":
-        page_blocks += await _state(view, entry, 1 + max((partition.partition for partition in partitions), default=0))
+        page_blocks += await _render_state(
+            view, entry, 1 + max((partition.partition for partition in partitions), default=0)
+        )
     elif tab == "logs":
         lines = [
             line
             for line in await _read_log(view, status.processes)
             if (line.fields or {}).get("function") == status.name
         ]
-        page_blocks += [_attempts(lines), _log_table(lines)]
+        page_blocks += [_build_attempts_table(lines), _log_table(lines)]
     else:
-        page_blocks.append(_graph(entry.function.summary or "Topics", [entry], snapshot, letter_counts))
-        page_blocks.append(await (await process.resources.get(Inventory)).rates.chart(partitions))
-        page_blocks.append(await records.events_table(process, partitions))
-    tabs = [_function_link(status.name, name, text) for name, text in _TABS.items()]
+        page_blocks.append(_build_graph(entry.function.summary or "Topics", [entry], snapshot, letter_counts))
+        page_blocks.append(await (await process.resources.get(Inventory)).rates.build_chart(partitions))
+        page_blocks.append(await records.build_events_table(process, partitions))
+    tabs = [_link_to_function(status.name, name, text) for name, text in _TABS.items()]
     return Page(status.name, page_blocks, blocks.status(status.status), [link("Functions", "functions")], tabs)
 
 
-async def _state(view: View, entry: FunctionEntry, partitions: int) -> list[Block]:
-    async def rows(table: str) -> list[tuple[int, str, bytes]]:
+async def _render_state(view: View, entry: FunctionEntry, partitions: int) -> list[Block]:
+    async def read_rows(table: str) -> list[tuple[int, str, bytes]]:
         bus, share = view.process.require_bus(), max(1, ROWS_MAX // partitions)
         samples = [
             await bus.sample_rows(entry.function.name, table, partition, share) for partition in range(partitions)
@@ -415,22 +425,26 @@ async def _state(view: View, entry: FunctionEntry, partitions: int) -> list[Bloc
 
     page_blocks: list[Block] = []
     for name in entry.tables:
-        cells = [(key, records.format_row(value), partition) for partition, key, value in await rows(name)]
+        cells = [(key, records.format_row(value), partition) for partition, key, value in await read_rows(name)]
         page_blocks.append(Table(f"Table {name}", ("Key", "Value", "Partition"), cells, "No rows."))
-    due = sorted(((timers.decode(value), key) for _, key, value in await rows(TIMERS_TABLE)), key=lambda x: x[0].due_ms)
+    due = sorted(
+        ((timers.decode(value), key) for _, key, value in await read_rows(TIMERS_TABLE)), key=lambda x: x[0].due_ms
+    )
     timer_rows = []
     for timer, key in due:
         record = Record(timer.topic, 0, 0, 0, timer.key, timer.value, timer.headers)
         data = records.format_data(await records.record_to_json(view.process, record))
-        timer_rows.append((Time(timer.due_ms), key.removeprefix(timers.NAMED_PREFIX), _topic_link(timer.topic), data))
+        timer_rows.append(
+            (Time(timer.due_ms), key.removeprefix(timers.NAMED_PREFIX), _link_to_topic(timer.topic), data)
+        )
     page_blocks.append(Table("Timers", ("Due", "Name", "Topic", "Data"), timer_rows, "No timer is set."))
     return [*page_blocks, Note(f"Of each partition, at most {max(1, ROWS_MAX // partitions)} rows are shown.")]
 
 
-async def _function_notices(view: View) -> list[Sequence[Cell]]:
+async def _list_function_notices(view: View) -> list[Sequence[Cell]]:
     statuses = [entry.status for entry in (await read_inventory(view))[1].entries.values()]
     return [
-        (blocks.status(status.status), _function_link(status.name), status.reason, "")
+        (blocks.status(status.status), _link_to_function(status.name), status.reason, "")
         for status in statuses
         if not status.is_healthy
     ]
@@ -454,7 +468,7 @@ async def _read_log(view: View, processes: Sequence[str]) -> list[logs.LogLine]:
     return await asyncio.to_thread(read)
 
 
-def _logged_at(line: logs.LogLine) -> Time | None:
+def _parse_log_time(line: logs.LogLine) -> Time | None:
     with contextlib.suppress(ValueError):
         return blocks.time(datetime.datetime.fromisoformat(line.at))
     return None
@@ -469,15 +483,15 @@ def _log_table(lines: Sequence[logs.LogLine]) -> Table:
             str(fields["event"])[: records.VALUE_CHARS_MAX],
             blocks.status(str(fields.get("level", "output"))),
         )
-        rows.append((_logged_at(line), level, message, records.format_code(rest) if rest else ""))
+        rows.append((_parse_log_time(line), level, message, records.format_code(rest) if rest else ""))
     empty = "No recent lines on this machine. A process in the foreground logs to its terminal."
     return Table("Log", ("Time", "Level", "Message", "Fields"), rows, empty)
 
 
-def _attempts(lines: Sequence[logs.LogLine]) -> Table:
+def _build_attempts_table(lines: Sequence[logs.LogLine]) -> Table:
     rows = [
         (
-            _logged_at(line),
+            _parse_log_time(line),
             f"{fields.get('topic')}:{fields.get('partition')}:{fields.get('offset')}",
             str(fields.get("attempt", fields.get("attempts", ""))),
             str(fields.get("reason", "")),
@@ -503,7 +517,7 @@ async def _show_dead_letters(view: View) -> Page:
     ]
     if more := names[NOTICES_MAX:]:
         page_blocks.append(
-            Note(["These have dead letters too:", *(_function_link(name, "dead-letters") for name in more)], "bad")
+            Note(["These have dead letters too:", *(_link_to_function(name, "dead-letters") for name in more)], "bad")
         )
     return Page(
         "Dead letters", page_blocks or [Note("No dead letters. An event becomes one after its last attempt.", "good")]
@@ -545,7 +559,7 @@ def _format_error(listed: ListedDeadLetter) -> str:
 
 
 async def _build_letters_table(view: View, function: AnyFunction) -> Table:
-    pending = await (await view.process.resources.get(Inventory)).dead_letters.pending(function)
+    pending = await (await view.process.resources.get(Inventory)).dead_letters.list_pending(function)
     rows: list[Sequence[Cell]] = [
         (
             link(f"#{listed.number}", "dead-letters", function=function.name, number=str(listed.number)),
@@ -564,14 +578,17 @@ async def _build_letters_table(view: View, function: AnyFunction) -> Table:
 
 
 async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> Page:
-    pending = await (await view.process.resources.get(Inventory)).dead_letters.pending(function)
+    pending = await (await view.process.resources.get(Inventory)).dead_letters.list_pending(function)
     listed = next((listed for listed in pending if str(listed.number) == number), None)
-    title, trail = f"Dead letter {number[:20]}", [link("Dead letters", "dead-letters"), _function_link(function.name)]
+    title, trail = (
+        f"Dead letter {number[:20]}",
+        [link("Dead letters", "dead-letters"), _link_to_function(function.name)],
+    )
     if listed is None:
         return Page(title, [Note("This dead letter was redriven or discarded.", "good")], trail=trail)
     letter, event = listed.letter, await records.record_to_json(view.process, _to_original_record(listed))
     facts: dict[str, Cell] = {
-        "Source": [_topic_link(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
+        "Source": [_link_to_topic(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
         "Published": Time(max(letter.timestamp_ms, 0)),
         "Type": event["type"],
         "Key": event.get("partitionkey", "")[:200],
@@ -584,12 +601,12 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
     return Page(title, page_blocks, trail=trail, actions=_build_actions(view, function, [listed.number]))
 
 
-async def _letter_notices(view: View) -> list[Sequence[Cell]]:
+async def _list_letter_notices(view: View) -> list[Sequence[Cell]]:
     inventory, snapshot = await read_inventory(view)
     return [
         (
             Status("dead letters", "bad"),
-            _function_link(name, "dead-letters"),
+            _link_to_function(name, "dead-letters"),
             f"{_format_count(count)} could not be handled",
             "",
         )
@@ -610,7 +627,7 @@ async def _show_topics(view: View) -> Page:
         yours = {name for entry in snapshot.entries.values() if entry.owner == YOURS for name in entry.emits}
         yours |= {name for name, consumers in readers.items() if any(entry.owner == YOURS for entry in consumers)}
         rows: list[Sequence[Cell]] = [
-            (_topic_link(name), snapshot.sizes[name], spec.partitions, spec.cleanup.value, len(readers[name]))
+            (_link_to_topic(name), snapshot.sizes[name], spec.partitions, spec.cleanup.value, len(readers[name]))
             for name, spec in sorted(
                 snapshot.topics.items(), key=lambda name_and_spec: (name_and_spec[0] not in yours, name_and_spec[0])
             )
@@ -630,11 +647,14 @@ async def _show_topics(view: View) -> Page:
         *readers[name],
         *(entry for entry in snapshot.entries.values() if name in entry.emits and name not in entry.consumes),
     ]
-    page_blocks: list[Block] = [Tiles([*tiles, Tile("Retention", retention)]), await inventory.rates.chart(partitions)]
-    page_blocks.append(await records.events_table(view.process, partitions))
+    page_blocks: list[Block] = [
+        Tiles([*tiles, Tile("Retention", retention)]),
+        await inventory.rates.build_chart(partitions),
+    ]
+    page_blocks.append(await records.build_events_table(view.process, partitions))
     if related:
         page_blocks.append(
-            _graph(
+            _build_graph(
                 "Its functions", related[:GRAPH_FUNCTIONS_MAX], snapshot, await inventory.count_dead_letters(snapshot)
             )
         )
@@ -682,8 +702,10 @@ async def _process_notices(view: View) -> list[Sequence[Cell]]:
 
 
 PANELS = (
-    Panel(name="functions", title="Functions", group="Events", show=_show_functions, notices=_function_notices),
+    Panel(name="functions", title="Functions", group="Events", show=_show_functions, notices=_list_function_notices),
     Panel(name="topics", title="Topics", group="Events", show=_show_topics),
-    Panel(name="dead-letters", title="Dead letters", group="Events", show=_show_dead_letters, notices=_letter_notices),
+    Panel(
+        name="dead-letters", title="Dead letters", group="Events", show=_show_dead_letters, notices=_list_letter_notices
+    ),
     Panel(name="processes", title="Processes", group="Events", show=_show_processes, notices=_process_notices),
 )

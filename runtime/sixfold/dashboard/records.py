@@ -116,7 +116,7 @@ def format_row(value: bytes) -> Code:
         return Code(value[: VALUE_CHARS_MAX // 2].hex())
 
 
-async def events_table(process: Process, partitions: Sequence[TopicPartition]) -> Table:
+async def build_events_table(process: Process, partitions: Sequence[TopicPartition]) -> Table:
     """Returns a dashboard table with the newest events in `partitions`."""
     rows = []
     for record in await read_newest(process, partitions):
@@ -136,7 +136,7 @@ class RateHistory:
         self._process = process
         self._offsets: dict[tuple[TopicPartition, int], int] = {}
 
-    async def chart(self, partitions: Sequence[TopicPartition]) -> Chart:
+    async def build_chart(self, partitions: Sequence[TopicPartition]) -> Chart:
         """Returns a chart of the records per second that arrived in `partitions`.
 
         Each value covers `CHART_STEP_S` seconds. The last one covers the current interval, which is not complete.
@@ -176,11 +176,11 @@ class DeadLetterStore:
         async with self._lock.hold(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
 
-    async def pending(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
+    async def list_pending(self, function: AnyFunction) -> list[dead_letters.ListedDeadLetter]:
         """Returns the oldest dead letters that were not handled."""
         pending_letters = []
         async with self.open(function) as letters:
-            async for listed in letters.letters():
+            async for listed in letters.iter_letters():
                 pending_letters.append(listed)
                 if len(pending_letters) == LETTERS_MAX:
                     break
@@ -194,5 +194,5 @@ class DeadLetterStore:
         name, now_s = function.name, self._process.clock.monotonic()
         cached = self._counts.get(name)
         if size and (cached is None or cached[0] != size or now_s - cached[1] > _COUNT_AGE_S):
-            cached = self._counts[name] = (size, now_s, len(await self.pending(function)))
+            cached = self._counts[name] = (size, now_s, len(await self.list_pending(function)))
         return cached[2] if size and cached else 0

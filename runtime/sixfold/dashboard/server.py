@@ -100,7 +100,7 @@ class Dashboard:
             name for installed_capability in self._context.catalog.capabilities for name in installed_capability.panels
         )
         all_panels: list[Panel] = [*panels.PANELS, *map(capability.resolve, references)]
-        all_panels.insert(0, panels.overview(tuple(all_panels)))
+        all_panels.insert(0, panels.build_overview(tuple(all_panels)))
         groups = list(dict.fromkeys((*_GROUPS, *(panel.group for panel in all_panels))))
         all_panels.sort(key=lambda panel: (groups.index(panel.group), panel.order))
         return {panel.name: panel for panel in all_panels}
@@ -154,7 +154,7 @@ class Dashboard:
         ):
             advice = "sign in again. If AWS_ACCESS_KEY_ID is for another system, use `sixfold dashboard --operator`"
             raise Problem(401, f"the {purpose} has expired, or its access key is not valid here; {advice}")
-        if (self._revoked_dir / f"{_prefix(credential[1], purpose)}{claims.id}").exists():
+        if (self._revoked_dir / f"{_format_revocation_prefix(credential[1], purpose)}{claims.id}").exists():
             raise Problem(401, f"the {purpose} was used up; sign in again")
         request.scope["principal"] = credential[1]
         return claims, credential[0]
@@ -167,12 +167,12 @@ class Dashboard:
             await callback(request.scope["principal"], "dashboard", account.REGION)
         now_s = int(self._process.clock.now())
         session = msgspec.structs.replace(ticket, purpose="session", id=secrets.token_hex(16), signed_s=now_s)
-        return _json_response({"token": tokens.sign(session, secret)})
+        return _build_json_response({"token": tokens.sign(session, secret)})
 
     def _revoke(self, request: Request, claims: tokens.Claims) -> bool:
         """Revokes a token. Returns False if it was already revoked."""
         private_files.make_directory(self._revoked_dir)
-        prefix, count = _prefix(request.scope["principal"], claims.purpose), 0
+        prefix, count = _format_revocation_prefix(request.scope["principal"], claims.purpose), 0
         expired_s = self._process.clock.now() - tokens.LIFETIME_S[claims.purpose] - tokens.AHEAD_S
         for path in self._revoked_dir.glob(f"{prefix}*"):
             with contextlib.suppress(FileNotFoundError):
@@ -201,7 +201,9 @@ class Dashboard:
             raise Problem(404, f"there is no panel {name[:64]!r}; choose one from the menu")
         if panel.permission is None and name != panels.OVERVIEW and not view.is_operator:
             raise Problem(403, f"{panel.title} is for the operator, and you are {_describe_caller(view)}")
-        build_slots = self._builds.setdefault(_caller(view.principal), asyncio.Semaphore(BUILDS_OF_CALLER_MAX))
+        build_slots = self._builds.setdefault(
+            _format_caller_key(view.principal), asyncio.Semaphore(BUILDS_OF_CALLER_MAX)
+        )
         async with asyncio.timeout(PAGE_TIMEOUT_S), contextlib.nullcontext() if view.is_operator else build_slots:
             return view, await panel.show(view)
 
@@ -212,21 +214,21 @@ class Dashboard:
         ]
         menu = [{"panel": panel.name, "text": panel.title, "group": panel.group} for panel in offered]
         first = b"data: %b\n\n" % msgspec.json.encode({"user": _describe_caller(view), "menu": menu})
-        caller = _caller(view.principal)
+        caller = _format_caller_key(view.principal)
 
-        async def events() -> AsyncIterator[bytes]:
+        async def stream_events() -> AsyncIterator[bytes]:
             yield first
             is_full = len(self._streams) >= STREAMS_MAX or self._streams.count(caller) >= STREAMS_OF_CALLER_MAX
             self._streams.append(caller)
             try:
-                async for event in self._changes(request, name, _without_refresh(page) if is_full else page):
+                async for event in self._stream_changes(request, name, _without_refresh(page) if is_full else page):
                     yield event
             finally:
                 self._streams.remove(caller)
 
-        return StreamingResponse(events(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
+        return StreamingResponse(stream_events(), media_type="text/event-stream", headers={"X-Accel-Buffering": "no"})
 
-    async def _changes(self, request: Request, name: str, page: Page) -> AsyncIterator[bytes]:
+    async def _stream_changes(self, request: Request, name: str, page: Page) -> AsyncIterator[bytes]:
         """Yields `page` as a server-sent event, and another event whenever the page has changed.
 
         Unchanged blocks are sent as null. An error ends the stream. The browser then repeats its request, and gets the
@@ -265,7 +267,7 @@ class Dashboard:
         if click.action not in view.offered:
             raise Problem(409, "nothing was done, because the page no longer offers this; look at its new state")
         result = await view.offered[click.action](click.text)
-        return _json_response({"message": result if isinstance(result, str) else ""})
+        return _build_json_response({"message": result if isinstance(result, str) else ""})
 
 
 def _without_refresh(page: Page) -> Page:
@@ -276,7 +278,7 @@ def _describe_caller(view: View) -> str:
     return "operator" if view.is_operator else f"{view.principal.kind} {view.principal.name}"
 
 
-def _caller(principal: Principal) -> str:
+def _format_caller_key(principal: Principal) -> str:
     """Returns the key under which a caller's usage is counted for the dashboard's limits.
 
     Names that callers can choose, such as session names, are left out. So a new name does not avoid a limit.
@@ -284,9 +286,9 @@ def _caller(principal: Principal) -> str:
     return f"{principal.kind} {principal.name.partition('/')[0] if principal.kind in ('role', 'user') else ''}"
 
 
-def _prefix(principal: Principal, purpose: tokens.Purpose) -> str:
+def _format_revocation_prefix(principal: Principal, purpose: tokens.Purpose) -> str:
     """Returns a file name prefix for the caller `principal`. Files with this prefix mark revoked dashboard tokens."""
-    return f"{purpose}-{hashlib.sha256(_caller(principal).encode()).hexdigest()[:16]}-"
+    return f"{purpose}-{hashlib.sha256(_format_caller_key(principal).encode()).hexdigest()[:16]}-"
 
 
 @contextlib.contextmanager
@@ -313,5 +315,5 @@ def _serve_file(request: Request, path: Path) -> Response:
     return Response(static_file.content, 200, headers, _MEDIA_TYPES[path.suffix])
 
 
-def _json_response(content: object) -> Response:
+def _build_json_response(content: object) -> Response:
     return Response(msgspec.json.encode(content), media_type="application/json")

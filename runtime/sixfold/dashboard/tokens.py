@@ -39,7 +39,7 @@ class Claims(msgspec.Struct, frozen=True, kw_only=True):
 def sign(claims: Claims, secret: str) -> str:
     """Returns a token that contains `claims` and is signed with `secret`."""
     content = base64.urlsafe_b64encode(msgspec.json.encode(claims)).decode()
-    return f"{content}.{_signature(content, secret)}"
+    return f"{content}.{_sign(content, secret)}"
 
 
 def parse(token: str) -> Claims | None:
@@ -53,8 +53,8 @@ def parse(token: str) -> Claims | None:
 def is_signed(token: str, secret: str) -> bool:
     """Returns whether a token was signed with `secret`."""
     content, _, signature = token.partition(".")
-    return hmac.compare_digest(signature.encode(), _signature(content, secret).encode())
+    return hmac.compare_digest(signature.encode(), _sign(content, secret).encode())
 
 
-def _signature(content: str, secret: str) -> str:
+def _sign(content: str, secret: str) -> str:
     return hmac.digest(secret.encode(), _LABEL + content.encode(), "sha256").hex()

@@ -83,7 +83,7 @@ def _to_key(name: str) -> str:
     return _NOT_IN_KEYS.sub("_", name)
 
 
-def _reference(*parts: str) -> dict[str, str]:
+def _build_reference(*parts: str) -> dict[str, str]:
     return {"$ref": "#/" + "/".join(part.replace("~", "~0").replace("/", "~1") for part in parts)}
 
 
@@ -117,7 +117,7 @@ def _build_channel(spec: TopicSpec, classes: Iterable[type[Event]]) -> Document:
     types = sorted(_to_key(cls.__event__.type) for cls in classes)
     return {
         "address": spec.name,
-        "messages": {name: _reference("components", "messages", name) for name in types},
+        "messages": {name: _build_reference("components", "messages", name) for name in types},
         "bindings": {"kafka": binding},
     }
 
@@ -129,7 +129,7 @@ def _list_flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple
     handles undecoded records.
     """
     if function.topic_patterns:
-        for topic in (source for source in function.sources_among(names) if source != function.retry_topic):
+        for topic in (source for source in function.resolve_sources(names) if source != function.retry_topic):
             yield "receive", topic, list(function.on)
     for action, classes in (("receive", () if function.topic_patterns else function.on), ("send", function.emits)):
         for topic in dict.fromkeys(cls.__event__.topic for cls in classes):
@@ -142,10 +142,10 @@ def _build_operation(function: AnyFunction, action: str, topic: str, classes: It
     channel = "channels", _to_key(topic)
     operation: Document = {
         "action": action,
-        "channel": _reference(*channel),
+        "channel": _build_reference(*channel),
     }
     if classes:  # without this field, it refers to all messages of the channel
-        operation["messages"] = [_reference(*channel, "messages", _to_key(cls.__event__.type)) for cls in classes]
+        operation["messages"] = [_build_reference(*channel, "messages", _to_key(cls.__event__.type)) for cls in classes]
     if function.summary:
         operation["summary"] = function.summary
     if action == "receive":
@@ -158,7 +158,7 @@ def _build_message(cls: type[Event], registry: RegistrySettings) -> Document:
     spec = cls.__event__
     binding: Document = {"bindingVersion": BINDING_VERSION}
     if spec.format == "avro":
-        binding |= _schema_binding(registry)
+        binding |= _build_schema_binding(registry)
     if spec.key is not None:
         binding["key"] = {"type": "string", "description": f"The field `{spec.key}` as text."}
     message: Document = {
@@ -167,7 +167,7 @@ def _build_message(cls: type[Event], registry: RegistrySettings) -> Document:
         "contentType": cloudevents.CONTENT_TYPES[spec.format].decode(),
         "headers": {
             "allOf": [
-                _reference("components", "schemas", _HEADERS),
+                _build_reference("components", "schemas", _HEADERS),
                 {"type": "object", "properties": {"ce_type": {"type": "string", "const": spec.type}}},
             ]
         },
@@ -179,7 +179,7 @@ def _build_message(cls: type[Event], registry: RegistrySettings) -> Document:
     return message
 
 
-def _schema_binding(registry: RegistrySettings) -> Document:
+def _build_schema_binding(registry: RegistrySettings) -> Document:
     """Describes where a record contains the id of its Avro schema."""
     by_header = registry.identifier is Identifier.HEADER
     binding: Document = {
@@ -194,7 +194,7 @@ def _schema_binding(registry: RegistrySettings) -> Document:
 def _build_payload(cls: type[Event]) -> Document:
     if cls.__event__.format == "avro":
         return {"schemaFormat": AVRO_FORMAT, "schema": avro.build_schema(cls)}
-    data = _reference("components", "schemas", cls.__name__)
+    data = _build_reference("components", "schemas", cls.__name__)
     if cls.__event__.format != "cloudevents":
         return data
     text = {"type": "string"}

@@ -249,7 +249,7 @@ class DryRun:
                 result = await asyncio.get_running_loop().run_in_executor(_get_thread_pool(), call)
                 return await result if inspect.isawaitable(result) else result
         except SystemExit as error:
-            raise retry.error_from_exit(error) from error
+            raise retry.to_handler_exited_error(error) from error
         except TimeoutError as error:
             if limit.expired():
                 raise retry.AttemptTimeoutError(f"took longer than timeout_s={limit_s:g}") from error
@@ -306,9 +306,9 @@ def to_outcome(result: DryRunResult, outputs: Sequence[NewRecord] | None = None)
     records = result.outputs if outputs is None else outputs
     return Outcome(
         outputs=[_to_cloudevent(event, record) for event, record in zip(result.emitted, records, strict=True)],
-        tables=_tables_to_json(result.rows),
-        timers=[_timer_to_json(name, entry) for name, entry in result.timers.items()],
-        reply=None if result.reply is None else _event_to_json(result.reply),
+        tables=_serialize_tables(result.rows),
+        timers=[_serialize_timer(name, entry) for name, entry in result.timers.items()],
+        reply=None if result.reply is None else _serialize_event(result.reply),
         error=None if result.error is None else f"{type(result.error).__name__}: {errors.get_message(result.error)}",
         skipped=result.skipped,
     )
@@ -329,7 +329,7 @@ def decode_row(value: bytes | None) -> Any:
     return None if value is None else to_json(msgspec.msgpack.decode(value))
 
 
-def _tables_to_json(state: State) -> dict[str, dict[str, Any]]:
+def _serialize_tables(state: State) -> dict[str, dict[str, Any]]:
     tables: dict[str, dict[str, Any]] = {}
     for (table, _), rows in state.items():
         if table != timers.TABLE:
@@ -337,15 +337,15 @@ def _tables_to_json(state: State) -> dict[str, dict[str, Any]]:
     return tables
 
 
-def _timer_to_json(key: str, entry: Scheduled) -> dict[str, Any]:
+def _serialize_timer(key: str, entry: Scheduled) -> dict[str, Any]:
     name = key.removeprefix(timers.NAMED_PREFIX) if key.startswith(timers.NAMED_PREFIX) else None
     if entry is None:
         return {"name": name, "at": None}
     due_ms, event = entry
-    return {"name": name, "at": cloudevents.rfc3339(due_ms).decode(), **_event_to_json(event)}
+    return {"name": name, "at": cloudevents.format_rfc3339(due_ms).decode(), **_serialize_event(event)}
 
 
-def _event_to_json(event: Event) -> dict[str, Any]:
+def _serialize_event(event: Event) -> dict[str, Any]:
     return {"type": event.__event__.type, "topic": event.__event__.topic, "data": to_json(event)}
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from sixfold_events.event import type_name
+from sixfold_events.event import derive_type_name
 
 _NO_NAME = re.compile(r"\W+")
 _NO_KEY = re.compile(r'["\\\x00-\x1f]')
@@ -83,7 +83,7 @@ def _infer_record(samples: Sequence[Mapping[str, Any]], name: str) -> dict[str, 
 
 
 def _infer_type(values: Sequence[Any], name: str) -> Any:
-    """Infers an Avro type that can hold all JSON `values`. A record type gets the name `name`."""
+    """Infers an Avro type that can hold all JSON `values`. A record type gets `name`."""
     kinds = {type(value) for value in values}
     if kinds == {dict}:
         return _infer_record(values, name)
@@ -119,7 +119,7 @@ class _ModuleGenerator:
     def generate(self, schema: Mapping[str, Any]) -> str:
         name = self._record(schema, outermost=True)
         code = "\n".join(self._classes.values()) + _FUNCTION.format(
-            name=name, function=f"handle_{_field_name(self._topic)}"
+            name=name, function=f"handle_{_to_field_name(self._topic)}"
         )
         typing = [symbol for symbol in ("Annotated", "Any", "Literal") if re.search(rf"\b{symbol}\b", code)]
         modules = [module for module in ("datetime", "uuid") if f"{module}." in code]
@@ -132,25 +132,27 @@ class _ModuleGenerator:
         return "\n".join(lines) + "\n\n" + code
 
     def _record(self, schema: Mapping[str, Any], *, outermost: bool = False) -> str:
-        name = _class_name(schema["name"])
-        self._named_types[_short_name(schema["name"])] = name
+        name = _to_class_name(schema["name"])
+        self._named_types[_strip_namespace(schema["name"])] = name
         fields = schema["fields"]
         python: dict[str, str] = {}
         for field in fields:
-            python_name = _field_name(field["name"])
+            python_name = _to_field_name(field["name"])
             while python_name in python.values():
                 python_name = f"{python_name}_{len(python)}"
             python[field["name"]] = python_name
-        rename = "camel" if all(_camel(python[avro_name]) == avro_name for avro_name in python) else ""
+        rename = "camel" if all(_to_camel_case(python[avro_name]) == avro_name for avro_name in python) else ""
         rename = "" if all(python[avro_name] == avro_name for avro_name in python) else rename
         lines = []
         for field in fields:
             changed = python[field["name"]] != field["name"] and not rename
-            lines.append(self._field(field, python[field["name"]], f"name={_quote(field['name'])}" if changed else ""))
+            lines.append(
+                self._format_field(field, python[field["name"]], f"name={_quote(field['name'])}" if changed else "")
+            )
         options = [f'rename="{rename}"'] if rename else []
         if outermost:
             base = "Event"
-            event_type = type_name(name)
+            event_type = derive_type_name(name)
             options = [f"topic={json.dumps(self._topic)}"] * (event_type != self._topic) + options
             options = [f'format="{self._format}"'] * (self._format != "avro") + options
             options += [f'key="{python[self._key]}"'] if self._key in python else []
@@ -162,8 +164,8 @@ class _ModuleGenerator:
         self._classes[name] = f"\nclass {name}({head}):\n{body}\n"
         return name
 
-    def _field(self, field: Mapping[str, Any], name: str, renamed: str) -> str:
-        hint = self._hint(field["type"])
+    def _format_field(self, field: Mapping[str, Any], name: str, renamed: str) -> str:
+        hint = self._format_hint(field["type"])
         default = "None" if hint == "Any" or hint.endswith("None") else None
         if (
             "default" in field
@@ -178,32 +180,32 @@ class _ModuleGenerator:
             value = f" = {default}" if default else ""
         return f"{name}: {hint}{value}"
 
-    def _hint(self, schema: Any) -> str:
+    def _format_hint(self, schema: Any) -> str:
         """Returns the Python type annotation for the Avro type `schema`, as source text."""
         if isinstance(schema, list):
-            others = [self._hint(branch) for branch in schema if branch != "null"]
+            others = [self._format_hint(branch) for branch in schema if branch != "null"]
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
-            return _PRIMITIVES.get(schema) or self._named_types.get(_short_name(schema), "Any")
+            return _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
         kind, logical = schema["type"], schema.get("logicalType")
         if kind in ("record", "error"):
             return self._record(schema)
         if kind == "array":
-            return f"list[{self._hint(schema['items'])}]"
+            return f"list[{self._format_hint(schema['items'])}]"
         if kind == "map":
-            return f"dict[str, {self._hint(schema['values'])}]"
+            return f"dict[str, {self._format_hint(schema['values'])}]"
         if logical == "decimal" and kind == "bytes":
             precision, scale = int(schema["precision"]), int(schema.get("scale", 0))
             return f"Annotated[Decimal, Field(precision={precision}, scale={scale})]"
         if kind in ("enum", "fixed"):
             symbols = ", ".join(map(json.dumps, schema.get("symbols", ())))
-            options = f"name={_quote(_short_name(schema['name']))}" + (
+            options = f"name={_quote(_strip_namespace(schema['name']))}" + (
                 f", size={int(schema['size'])}" if kind == "fixed" else ""
             )
             base_type = "bytes" if kind == "fixed" else f"Literal[{symbols}]"
-            self._named_types[_short_name(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
+            self._named_types[_strip_namespace(schema["name"])] = hint = f"Annotated[{base_type}, Field({options})]"
             return hint
-        return _LOGICAL.get(logical or "") or self._hint(kind)
+        return _LOGICAL.get(logical or "") or self._format_hint(kind)
 
 
 def _quote(text: str) -> str:
@@ -211,16 +213,16 @@ def _quote(text: str) -> str:
     return json.dumps(text, ensure_ascii=False)
 
 
-def _short_name(name: str) -> str:
+def _strip_namespace(name: str) -> str:
     return name.rpartition(".")[2]
 
 
-def _class_name(name: str) -> str:
-    class_name = _NO_NAME.sub("", _short_name(name))
+def _to_class_name(name: str) -> str:
+    class_name = _NO_NAME.sub("", _strip_namespace(name))
     return class_name if class_name.isidentifier() else f"Record{class_name}"
 
 
-def _field_name(name: str) -> str:
+def _to_field_name(name: str) -> str:
     """The Python name of a field: `orderId` becomes `order_id`."""
     field_name = "_".join(word.lower() for word in _WORD_PATTERN.findall(name)) or "field"
     return (
@@ -232,6 +234,6 @@ def _field_name(name: str) -> str:
     )
 
 
-def _camel(name: str) -> str:
+def _to_camel_case(name: str) -> str:
     first, *others = name.split("_")
     return first + "".join(word.title() for word in others)

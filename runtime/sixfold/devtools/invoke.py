@@ -114,7 +114,7 @@ async def invoke_from(
     bus = process.require_bus()
     # A Lambda handler without a configuration has no topics, and accepts records of any topic.
     accepts_any_topic = not function.topics and not function.topic_patterns
-    sources = function.sources_among(await bus.topics())
+    sources = function.resolve_sources(await bus.topics())
     for record in records:
         if record.topic not in sources and not accepts_any_topic:
             consumed = ", ".join(sources) or "none"
@@ -222,7 +222,7 @@ def _to_invocation(
 
 
 def _with_id(function: AnyFunction, event_id: str, index: int, output: NewRecord) -> NewRecord:
-    identifier = cloudevents.deterministic_id(function.name, f"invoke/{event_id}", index).encode()
+    identifier = cloudevents.derive_event_id(function.name, f"invoke/{event_id}", index).encode()
     headers = [(name, identifier if name == "ce_id" else value) for name, value in output.headers]
     return msgspec.structs.replace(output, headers=headers)
 
@@ -241,7 +241,7 @@ async def _to_record(event: Event, attributes: cloudevents.Attributes, process: 
     partition = 0
     if process.bus is not None and message.key is not None:
         spec = (await process.bus.topics()).get(message.topic)
-        partition = partitioner.partition_for(message.key, spec.partitions) if spec is not None else 0
+        partition = partitioner.select_partition(message.key, spec.partitions) if spec is not None else 0
     return Record(message.topic, partition, -1, attributes.time_ms, message.key, message.value, list(message.headers))
 
 

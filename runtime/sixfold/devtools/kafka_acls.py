@@ -49,7 +49,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     """The reason for the permission."""
 
 
-def required_grants(
+def list_required_grants(
     function: AnyFunction,
     topics: Iterable[str],
     *,
@@ -97,7 +97,7 @@ def required_grants(
     allow("topic", function.dead_letter_topic, _WRITE, "dead letters")
     tables = list_tables(function)
     for table in tables:
-        allow("topic", changelog.topic_name(function.name, table), _OWN, f"table {table}")
+        allow("topic", changelog.format_topic_name(function.name, table), _OWN, f"table {table}")
     if tables or function.delivery == "exactly-once":
         prefix = TRANSACTIONS.replace("{group}", function.name)
         allow("transactional-id", prefix, ("Write", "Describe"), "transactions", "prefixed")

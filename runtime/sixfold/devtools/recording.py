@@ -132,7 +132,7 @@ class RowLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag="
     value: bytes
 
 
-def rows_to_state(rows: Iterable[RowLine]) -> State:
+def group_rows(rows: Iterable[RowLine]) -> State:
     """Groups recorded table rows as {(table, partition): {key: value}}."""
     state: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
     for row in rows:
@@ -278,7 +278,7 @@ async def capture(
     outputs: list[base.Record] = []
     letters: list[DeadLetterLine] = []
     if function is not None:
-        committed, rows = await consistent_snapshot(bus, function, list(starts))
+        committed, rows = await take_consistent_snapshot(bus, function, list(starts))
         outputs = [record async for record in _read_outputs(bus, function, inputs)]
         letters = [letter async for letter in _read_dead_letters(bus, function, inputs)]
     parts = [await _build_range(bus, tp, start, inputs, committed.get(tp)) for tp, start in sorted(starts.items())]
@@ -303,7 +303,7 @@ def _merge_by_time(records: Iterable[base.Record]) -> list[base.Record]:
     return list(heapq.merge(*partitions, key=lambda record: record.timestamp_ms))
 
 
-async def consistent_snapshot(
+async def take_consistent_snapshot(
     bus: Bus, function: AnyFunction, partitions: Sequence[TopicPartition]
 ) -> tuple[dict[TopicPartition, int], list[RowLine]]:
     """Returns a consistent snapshot of the function's committed offsets and its table rows.
@@ -325,7 +325,7 @@ async def consistent_snapshot(
     )
 
 
-def output_topics(function: AnyFunction) -> tuple[str, ...]:
+def list_output_topics(function: AnyFunction) -> tuple[str, ...]:
     """Topics of the events that the function emits."""
     return tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
 
@@ -354,14 +354,14 @@ async def list_partitions(bus: Bus, topics: Iterable[str]) -> list[TopicPartitio
 
 async def list_source_partitions(bus: Bus, function: AnyFunction) -> list[TopicPartition]:
     """The partitions that the function consumes, without its retry topic."""
-    topics = [topic for topic in function.sources_among(await bus.topics()) if topic != function.retry_topic]
+    topics = [topic for topic in function.resolve_sources(await bus.topics()) if topic != function.retry_topic]
     return await list_partitions(bus, topics)
 
 
 async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[base.Record]:
     causes, output_ids = {get_event_id(record).encode() for record in records}, set()
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
-    partitions = await list_partitions(bus, output_topics(function)) if records else []
+    partitions = await list_partitions(bus, list_output_topics(function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
     async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)
@@ -426,7 +426,7 @@ async def _collect_schemas(process: Process, records: Iterable[base.Record]) -> 
             )
         except Exception:  # noqa: S112 (a broken record is captured as it is)
             continue
-        schema = process.registry.schema(identifier)
+        schema = process.registry.find_schema(identifier)
         if schema is not None:
             schemas[identifier] = SchemaLine(identifier if isinstance(identifier, int) else str(identifier), schema)
     return list(schemas.values())

@@ -111,7 +111,7 @@ async def replay(
             await process.resources.close()
 
 
-def snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotTiming]:
+def compute_snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotTiming]:
     """Returns, for each partition of a recording, at which moment its table rows were saved.
 
     The moment is before, after or while the recorded events were handled. The result is by partition number, because
@@ -131,7 +131,7 @@ def snapshot_timing(capture: recording.Recording) -> dict[int, SnapshotTiming]:
     return timings
 
 
-def comparable_fields(record: NewRecord | recording.OutputLine, registry: TypeRegistry) -> dict[str, Any]:
+def extract_comparable_fields(record: NewRecord | recording.OutputLine, registry: TypeRegistry) -> dict[str, Any]:
     """Returns the parts of an emitted record that a replay compares: topic, type, key and data.
 
     Data that cannot be decoded is returned as base64. Encrypted fields are emptied, because their ciphertexts differ.
@@ -160,7 +160,7 @@ class _Replayer:
 
     async def run(self) -> Replay:
         self._load_initial_state()
-        for chunk in self._chunks():
+        for chunk in self._iter_chunks():
             now_ms = chunk[-1].timestamp_ms
             self._fire(now_ms)
             self._clock.advance_to(now_ms)
@@ -174,13 +174,13 @@ class _Replayer:
             }
             if live_rows and table != timers.TABLE:
                 self._result.rows[f"{table}/{number}"] = live_rows
-        self._result.timers = timers_to_json(self._timers.values(), self._registry)
+        self._result.timers = serialize_timers(self._timers.values(), self._registry)
         return self._result
 
     def _load_initial_state(self) -> None:
-        timings = snapshot_timing(self._capture)
+        timings = compute_snapshot_timing(self._capture)
         rows = [row for row in self._capture.rows if timings.get(row.partition) is not SnapshotTiming.AFTER]
-        state = recording.rows_to_state(rows)
+        state = recording.group_rows(rows)
         self._dry_run.rows.apply_writes(state)
         self._apply_timer_writes(state)
         if self._function.start != EARLIEST and any(part.first == 0 for part in self._capture.head.partitions):
@@ -197,8 +197,8 @@ class _Replayer:
                 "the function's position"
             )
 
-    def _chunks(self) -> Iterator[Sequence[Record]]:
-        topics = self._function.sources_among({line.topic for line in self._capture.records})
+    def _iter_chunks(self) -> Iterator[Sequence[Record]]:
+        topics = self._function.resolve_sources({line.topic for line in self._capture.records})
         records = [line.to_record() for line in self._capture.records if line.topic in topics]
         if self._capture.records and not records:
             recorded_topics = ", ".join(sorted({line.topic for line in self._capture.records}))
@@ -222,7 +222,7 @@ class _Replayer:
             dry_run.to_outcome(result)
         )
         self._result.outputs[result.event_id] += [
-            comparable_fields(output, self._registry) for output in result.outputs
+            extract_comparable_fields(output, self._registry) for output in result.outputs
         ]
         if result.error is None:
             self._apply_timer_writes(result.rows)
@@ -247,13 +247,13 @@ class _Replayer:
             self._dry_run.rows.apply_writes({(timers.TABLE, number): {key: None}})
             record = timer.record()
             cause = cloudevents.parse_attributes(record.headers).causation_id
-            self._result.outputs[cause].append(comparable_fields(record, self._registry))
+            self._result.outputs[cause].append(extract_comparable_fields(record, self._registry))
 
 
-def timers_to_json(pending: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
+def serialize_timers(pending: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
     """Converts timers that have not fired to JSON values, sorted by due time, so that a replay can compare them."""
     descriptions = [
-        {"at": cloudevents.rfc3339(timer.due_ms).decode(), **comparable_fields(timer.record(), registry)}
+        {"at": cloudevents.format_rfc3339(timer.due_ms).decode(), **extract_comparable_fields(timer.record(), registry)}
         for timer in pending
     ]
     return sorted(descriptions, key=lambda description: msgspec.json.encode(description, order="sorted"))
@@ -338,7 +338,7 @@ def compare_with_expected(expected: Expectation, replay: Replay) -> list[Differe
         old, new = expected.records.get(position), actual.records.get(position)
         if old is None or new is None:
             differences.append(
-                _difference(position, "record", [] if old is None else [old], [] if new is None else [new])
+                _build_difference(position, "record", [] if old is None else [old], [] if new is None else [new])
             )
             continue
         for name in dry_run.Outcome.__struct_fields__:
@@ -369,7 +369,7 @@ def compare_with_recorded(
     outputs: dict[str, list[Any]] = {}
     for output in capture.outputs:
         outputs.setdefault(cloudevents.parse_attributes(output.headers).causation_id, []).append(
-            comparable_fields(output, registry)
+            extract_comparable_fields(output, registry)
         )
     differences: list[Difference] = []
     compared = 0
@@ -383,7 +383,7 @@ def compare_with_recorded(
         # Compare only whether it failed, because error messages may contain times or addresses.
         if bool(expected) != (outcome.error is not None):
             differences.append(
-                _difference(position, "error", expected, [] if outcome.error is None else [outcome.error])
+                _build_difference(position, "error", expected, [] if outcome.error is None else [outcome.error])
             )
         cause = recording.get_event_id(record.to_record())
         differences += _compare_items(position, "outputs", outputs.get(cause, []), replay.outputs.get(cause, []))
@@ -391,7 +391,7 @@ def compare_with_recorded(
 
 
 def _compare_final_state(capture: recording.Recording, replay: Replay, registry: TypeRegistry) -> list[Difference]:
-    timings = snapshot_timing(capture)
+    timings = compute_snapshot_timing(capture)
     after = {number for number, timing in timings.items() if timing is SnapshotTiming.AFTER}
     others = {part.partition for part in capture.head.partitions if part.end > part.first} - after
     rows: dict[str, dict[str, Any]] = {}
@@ -407,7 +407,7 @@ def _compare_final_state(capture: recording.Recording, replay: Replay, registry:
     differences = _compare_rows(rows, actual_rows)
     if after and not others:
         differences += _compare_items(
-            "", "timers", timers_to_json(recorded_timers, registry), replay.timers, _is_same_timer
+            "", "timers", serialize_timers(recorded_timers, registry), replay.timers, _is_same_timer
         )
     return differences
 
@@ -424,7 +424,7 @@ def _compare_rows(expected: dict[str, dict[str, Any]], actual: dict[str, dict[st
         keys = [key for key in sorted({*old, *new}) if old.get(key, ...) != new.get(key, ...)]
         if keys:
             before, after = [{key: rows[key] for key in keys if key in rows} for rows in (old, new)]
-            differences.append(_difference("", f"rows {table}", _as_list(before), _as_list(after)))
+            differences.append(_build_difference("", f"rows {table}", _as_list(before), _as_list(after)))
     return differences
 
 
@@ -445,10 +445,10 @@ def _compare_items(
             del missing[index]
         else:
             extra.append(actual_item)
-    return [_difference(where, what, missing, extra)] if missing or extra else []
+    return [_build_difference(where, what, missing, extra)] if missing or extra else []
 
 
-def _difference(where: str, what: str, expected: Sequence[Any], actual: Sequence[Any]) -> Difference:
+def _build_difference(where: str, what: str, expected: Sequence[Any], actual: Sequence[Any]) -> Difference:
     return Difference(where=where, what=what, expected=list(expected), actual=list(actual))
 
 

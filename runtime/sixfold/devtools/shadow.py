@@ -24,7 +24,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.bus.base import Consumer, Position, Record, TopicPartition
 from sixfold.devtools import dry_run, recording
-from sixfold.devtools.replay import Difference, comparable_fields
+from sixfold.devtools.replay import Difference, extract_comparable_fields
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
@@ -109,8 +109,8 @@ class Shadow:
             self._bus,
             dict.fromkeys(
                 (
-                    *recording.output_topics(self._running),
-                    *recording.output_topics(self._new),
+                    *recording.list_output_topics(self._running),
+                    *recording.list_output_topics(self._new),
                     self._running.dead_letter_topic,
                 )
             ),
@@ -122,9 +122,9 @@ class Shadow:
             raise recording.CaptureError(
                 f"none of the topics that {self._running.name} consumes exists yet; start it first"
             )
-        committed, rows = await recording.consistent_snapshot(self._bus, self._running, sources)
+        committed, rows = await recording.take_consistent_snapshot(self._bus, self._running, sources)
         dry_runner = dry_run.DryRun(self._new, self._process)
-        dry_runner.rows.apply_writes(recording.rows_to_state(row for row in rows if row.table != timers.TABLE))
+        dry_runner.rows.apply_writes(recording.group_rows(row for row in rows if row.table != timers.TABLE))
         async with (
             self._bus.assign(sources, group=self.group) as records,
             self._bus.assign(output_partitions or sources) as outputs,
@@ -190,7 +190,7 @@ class Shadow:
         )
         emitted = self._emitted.setdefault(attributes.causation_id, {})
         self._stored_outputs += attributes.id not in emitted
-        emitted[attributes.id] = comparable_fields(output, self._process.registry)
+        emitted[attributes.id] = extract_comparable_fields(output, self._process.registry)
         while self._stored_outputs > STORED_OUTPUTS_MAX:  # of records long before the start of the shadow, oldest first
             self._stored_outputs -= len(self._emitted.pop(next(iter(self._emitted))))
 
@@ -217,26 +217,26 @@ class Shadow:
                 self._on_difference(difference)
 
     def _find_differences(self, position: Position, result: dry_run.DryRunResult) -> list[Difference]:
-        where = f"{position.topic}:{position.partition}:{position.offset}"
+        location = f"{position.topic}:{position.partition}:{position.offset}"
         differences = []
         dead_letter_error = self._dead_letter_errors.get(position)
         if (dead_letter_error is None) != (result.error is None):
             error = None if result.error is None else f"{type(result.error).__name__}: {result.error}"
             differences.append(
-                Difference(where=where, what="error", expected=_as_list(dead_letter_error), actual=_as_list(error))
+                Difference(where=location, what="error", expected=_as_list(dead_letter_error), actual=_as_list(error))
             )
         missing = list(self._emitted.get(result.event_id, {}).values())
         extra = []
-        for output in (comparable_fields(record, self._process.registry) for record in result.outputs):
+        for output in (extract_comparable_fields(record, self._process.registry) for record in result.outputs):
             if output in missing:
                 missing.remove(output)
             else:
                 extra.append(output)
         # An event that a timer published counts as an output of this version if it would publish the same event.
-        fires = [_comparison_key(timer) for timer in dry_run.to_outcome(result).timers if timer["at"] is not None]
-        missing = [output for output in missing if _comparison_key(output) not in fires]
+        fires = [_build_comparison_key(timer) for timer in dry_run.to_outcome(result).timers if timer["at"] is not None]
+        missing = [output for output in missing if _build_comparison_key(output) not in fires]
         if missing or extra:
-            differences.append(Difference(where=where, what="outputs", expected=missing, actual=extra))
+            differences.append(Difference(where=location, what="outputs", expected=missing, actual=extra))
         return differences
 
 
@@ -244,10 +244,10 @@ def _as_list(value: str | None) -> list[Any]:
     return [] if value is None else [value]
 
 
-def _comparison_key(output: dict[str, Any]) -> bytes:
+def _build_comparison_key(output: dict[str, Any]) -> bytes:
     return msgspec.json.encode([output.get(name) for name in ("topic", "type", "data")], order="sorted")
 
 
-def default_run_id(clock: clocks.Clock) -> str:
+def generate_run_id(clock: clocks.Clock) -> str:
     """Returns the default id of a shadow run: the current Unix time in seconds, as hex digits."""
     return f"{int(clock.now()):x}"

@@ -274,11 +274,11 @@ def open_members(path: Path) -> AbstractContextManager[Iterator[tuple[tarfile.Ta
     Each item is (header of a member, its normalized path, a function that opens its content).
     """
     with path.open("rb") as file:
-        return (_zip_members if file.read(4) in (b"PK\x03\x04", b"PK\x05\x06") else _tar_members)(path)
+        return (_open_zip_members if file.read(4) in (b"PK\x03\x04", b"PK\x05\x06") else _open_tar_members)(path)
 
 
 @contextmanager
-def _tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
+def _open_tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
     """Opens a tar archive, compressed or not. Yields an iterator of (header, normalized path, content opener)."""
     with path.open("rb") as file:
         stream = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
@@ -291,7 +291,7 @@ def _tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _O
 
 
 @contextmanager
-def _zip_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
+def _open_zip_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
     """Opens a zip archive. Yields an iterator of (header as TarInfo, normalized path, content opener)."""
     try:
         with _ZipInput(path) as file, zipfile.ZipFile(file) as archive:

@@ -134,13 +134,13 @@ class DirectoryObjects:
                 partial.close()
 
     async def exists(self, digest: str) -> bool:
-        return await asyncio.to_thread(self._path(digest).is_file)
+        return await asyncio.to_thread(self._get_path(digest).is_file)
 
     async def size(self, digest: str) -> int:
         with await asyncio.to_thread(self._open, digest) as file:
             return os.fstat(file.fileno()).st_size
 
-    def _path(self, digest: str) -> Path:
+    def _get_path(self, digest: str) -> Path:
         # Digests come from events and requests. Only 64 hex digits may be used in a path.
         if not _DIGEST.fullmatch(digest):
             raise ObjectNotFoundError(f"invalid digest {digest[:80]!r}; expected 64 lower-case hex digits (SHA-256)")
@@ -148,7 +148,7 @@ class DirectoryObjects:
 
     def _open(self, digest: str) -> BinaryIO:
         try:
-            return self._path(digest).open("rb")
+            return self._get_path(digest).open("rb")
         except FileNotFoundError:
             raise ObjectNotFoundError(
                 f"object {digest} does not exist in {self.directory}; check that it was stored on this machine"

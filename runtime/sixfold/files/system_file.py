@@ -73,7 +73,7 @@ def read_if_running(data_dir: Path) -> System | None:
     return recorded
 
 
-def gateway_url(data_dir: Path) -> str | None:
+def read_gateway_url(data_dir: Path) -> str | None:
     """URL of the gateway at its last start; None if none was started."""
     try:
         return str(msgspec.json.decode((data_dir / GATEWAY_FILE).read_bytes())["url"])

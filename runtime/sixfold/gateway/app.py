@@ -84,7 +84,7 @@ def create_app(
             RecursionError: problems.handle,
             Exception: _handle_unexpected_error,
         },
-        lifespan=_lifespan(gateway),
+        lifespan=_build_lifespan(gateway),
     )
 
 
@@ -102,7 +102,7 @@ def mount(routes: Sequence[Route]) -> list[StarletteRoute]:
     ]
 
 
-def _lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
+def _build_lifespan(gateway: Gateway):  # type: ignore[no-untyped-def]
     @contextlib.asynccontextmanager
     async def lifespan(_app: Starlette) -> AsyncIterator[None]:
         for hook in gateway.on_start:

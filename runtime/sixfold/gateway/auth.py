@@ -88,7 +88,7 @@ class Authentication:
                 403, "rejected a request from a page of another site; only the gateway's own pages may make changes"
             )
         user, password = parse_basic_auth(header)
-        principal = self._verifier.principal(password) if header else None
+        principal = self._verifier.find_principal(password) if header else None
         if user and principal is None:
             principal = await self._authenticate_user(user, password, scope)
         scope["principal"] = principal

@@ -146,7 +146,7 @@ class FunctionMonitor:
                 continue
             if topics is None:
                 topics = await _list_topics(event_bus)
-            sources_by_function[function.name] = function.sources_among(topics), function.start.at
+            sources_by_function[function.name] = function.resolve_sources(topics), function.start.at
         return [(name, sources, start) for name, (sources, start) in sources_by_function.items()]
 
     async def _poll(self) -> None:

@@ -203,14 +203,14 @@ def compute_statuses(
             msgspec.structs.replace(
                 status,
                 records_per_s=round(sum(rate for rate, _ in recent), 3),
-                p50_s=quantile(bounds, counts, 0.5),
-                p99_s=quantile(bounds, counts, 0.99),
+                p50_s=estimate_quantile(bounds, counts, 0.5),
+                p99_s=estimate_quantile(bounds, counts, 0.99),
             )
         )
     return statuses
 
 
-def quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float | None:
+def estimate_quantile(bounds: Sequence[float], counts: Sequence[int], share: float) -> float | None:
     """Estimates a quantile from a histogram, as Prometheus' histogram_quantile does.
 
     Returns the last bound if the value is above it, and None without observations.

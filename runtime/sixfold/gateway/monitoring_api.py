@@ -70,7 +70,7 @@ class MonitoringApi:
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
         self._monitor = FunctionMonitor(gateway.process, catalog)
-        self._reporter = runner.Reporter(gateway.process, (), counts=self._counts)
+        self._reporter = runner.Reporter(gateway.process, (), counts=self._collect_counts)
         self._reporting: list[asyncio.Task[None]] = []
         self._cached: tuple[float, Health, control.SystemStatus | None] | None = None
         self._refresh_lock = asyncio.Lock()
@@ -84,9 +84,9 @@ class MonitoringApi:
 
     def routes(self) -> list[Route]:
         return [
-            Route(path="/health", endpoint=self._health, public=True),
-            Route(path="/functions", endpoint=self._functions),
-            Route(path="/metrics", endpoint=self._metrics),
+            Route(path="/health", endpoint=self._serve_health, public=True),
+            Route(path="/functions", endpoint=self._serve_functions),
+            Route(path="/metrics", endpoint=self._serve_metrics),
         ]
 
     def count_response(self, method: str, status: int) -> None:
@@ -106,12 +106,12 @@ class MonitoringApi:
         await asyncio.gather(*self._reporting, return_exceptions=True)
         await self._reporter.finish()
 
-    async def _health(self, request: Request) -> Response:
+    async def _serve_health(self, request: Request) -> Response:
         verbose = "verbose" in request.query_params
         if verbose:
             _check_operator(request)
         health, _ = await self._check()
-        statuses = await self._function_states(health)
+        statuses = await self._get_function_statuses(health)
         unhealthy = [function for function in statuses if not function.is_healthy]
         status = "degraded" if unhealthy and health.status == "ok" else health.status
         reported_health = msgspec.structs.replace(health, status=status)
@@ -126,16 +126,16 @@ class MonitoringApi:
             headers={"Cache-Control": "no-store"},
         )
 
-    async def _functions(self, _request: Request) -> Response:
+    async def _serve_functions(self, _request: Request) -> Response:
         health, _ = await self._check()
         response = function_status.FunctionsResponse(
-            at_ms=clocks.now_ms(self._process.clock), functions=await self._function_states(health)
+            at_ms=clocks.now_ms(self._process.clock), functions=await self._get_function_statuses(health)
         )
         return Response(
             msgspec.json.encode(response), media_type="application/json", headers={"Cache-Control": "no-store"}
         )
 
-    async def _function_states(self, health: Health) -> list[function_status.FunctionStatus]:
+    async def _get_function_statuses(self, health: Health) -> list[function_status.FunctionStatus]:
         if health.bus == "up":
             with contextlib.suppress(errors.SixfoldError, TimeoutError):
                 async with asyncio.timeout(_FUNCTIONS_WAIT_S):
@@ -146,7 +146,7 @@ class MonitoringApi:
         async with self._refresh_lock:
             now = self._process.clock.monotonic()
             if self._cached is None or now - self._cached[0] > _HEALTH_CACHE_TTL_S:
-                up, system = await asyncio.gather(self._is_bus_up(), self._system())
+                up, system = await asyncio.gather(self._is_bus_up(), self._fetch_system_status())
                 processes = {process.name: process.state for process in system.processes} if system else {}
                 are_all_running = all(state == "running" for state in processes.values())
                 health = Health(
@@ -165,28 +165,28 @@ class MonitoringApi:
             return False
         return True
 
-    async def _system(self) -> control.SystemStatus | None:
+    async def _fetch_system_status(self) -> control.SystemStatus | None:
         try:
             return await control.send_request(self._process.data_dir, "status", timeout_s=_SUPERVISOR_WAIT_S)
         except errors.SixfoldError:
             return None
 
-    async def _metrics(self, _request: Request) -> Response:
+    async def _serve_metrics(self, _request: Request) -> Response:
         health, system = await self._check()
-        samples = metrics.reports_to_samples(await self._reports())
+        samples = metrics.to_samples(await self._list_reports())
         samples.append(metrics.Sample(metrics.BUS_UP.name, {}, 1 if health.bus == "up" else 0))
         for process in system.processes if system else ():
             labels = {"process": process.name}
             samples.append(metrics.Sample(metrics.PROCESS_UP.name, labels, 1 if process.state == "running" else 0))
             samples.append(metrics.Sample(metrics.PROCESS_RESTARTS.name, labels, process.restarts))
         if health.bus == "up":
-            samples.extend(await self._function_samples())
+            samples.extend(await self._collect_function_samples())
             for source_samples in await asyncio.gather(*map(self._collect_samples, self._sources)):
                 samples.extend(source_samples)
-        more = [metric for source in self._sources for metric in source.metrics]
-        return PlainTextResponse(metrics.render(samples, more), media_type=metrics.CONTENT_TYPE)
+        source_metrics = [metric for source in self._sources for metric in source.metrics]
+        return PlainTextResponse(metrics.render(samples, source_metrics), media_type=metrics.CONTENT_TYPE)
 
-    async def _reports(self) -> Iterable[ProcessMetricsReported]:
+    async def _list_reports(self) -> Iterable[ProcessMetricsReported]:
         """Returns the newest metrics report of each running process.
 
         This process first publishes its own report. Only published reports are returned, so that all gateways show the
@@ -201,7 +201,7 @@ class MonitoringApi:
         }
         return reports_by_process.values()
 
-    def _counts(self) -> list[CountReport]:
+    def _collect_counts(self) -> list[CountReport]:
         request_counts = [
             CountReport(metric=metrics.REQUESTS.name, labels={"method": method, "status": str(status)}, count=count)
             for (method, status), count in sorted(self._requests.items())
@@ -222,7 +222,7 @@ class MonitoringApi:
             )
             return []
 
-    async def _function_samples(self) -> list[metrics.Sample]:
+    async def _collect_function_samples(self) -> list[metrics.Sample]:
         statuses, lags = await self._monitor.get_statuses()
         samples = [
             metrics.Sample(

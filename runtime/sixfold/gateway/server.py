@@ -69,7 +69,7 @@ async def run(process: Process, *, catalog: Catalog | None = None) -> None:
     """
     catalog = catalog or load_catalog()
     with contextlib.ExitStack() as stack:
-        listen = entrypoint.listening_socket(os.environ)
+        listen = entrypoint.get_listening_socket(os.environ)
         if listen is None:
             try:
                 port = int(process.options.get("port", plan.PORT))
@@ -134,7 +134,7 @@ class _Server(uvicorn.Server):
                 if isinstance(connection, BoundedProtocol):
                     connection.close_if_late(now_s)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(clocks.until_tick_s(now_s, _TICK_S)):
+                async with asyncio.timeout(clocks.compute_tick_delay_s(now_s, _TICK_S)):
                     await self._process.stopping.wait()
                     self.should_exit = True
 

@@ -110,7 +110,7 @@ class SignatureAuthenticator:
 
         Raises SignatureError for a known key that is not accepted.
         """
-        credential = self._verifier.signer(access_key) if session_token is None else None
+        credential = self._verifier.find_signer(access_key) if session_token is None else None
         for signer in self._signers:
             credential = credential or await signer(access_key, session_token)
         return credential
@@ -143,14 +143,14 @@ class UnverifiedBodies:
         self._sizes[wait] = 0
         try:
             async with wait:
-                more = True
-                while more:
+                has_more = True
+                while has_more:
                     message = await receive()
                     if message["type"] != "http.request":
                         raise Problem(400, "the client disconnected before the end of its request's body")
                     parts.append(message.get("body", b""))
                     self._reserve(wait, len(parts[-1]))
-                    more = message.get("more_body", False)
+                    has_more = message.get("more_body", False)
         except TimeoutError as error:
             if wait not in self._sizes:
                 raise _overloaded_error() from error

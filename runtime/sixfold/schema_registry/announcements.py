@@ -59,7 +59,7 @@ def _build_record(cls: type[Event], now_ms: int) -> NewRecord:
     codec = avro.codec(cls)
     text = canonical.to_text(codec.schema)
     event = SchemaAnnounced(
-        guid=str(canonical.guid(text)), schema_id=codec.id, event_type=cls.__event__.type, schema=text
+        guid=str(canonical.compute_guid(text)), schema_id=codec.id, event_type=cls.__event__.type, schema=text
     )
     attributes = cloudevents.Attributes(
         id=os.urandom(16).hex(), type=event.__event__.type, source="/schemas", time_ms=now_ms

@@ -99,7 +99,7 @@ class RegistryClient:
             await self._http.aclose()
             del self.__dict__["_http"]
 
-    async def schema(self, identifier: int | uuid.UUID) -> Any:
+    async def get_schema(self, identifier: int | uuid.UUID) -> Any:
         """The schema with this id or GUID, cached. Raises NotRegisteredError."""
         if identifier not in self._cached:
             kind = "ids" if isinstance(identifier, int) else "guids"
@@ -142,7 +142,7 @@ class RegistryClient:
             raise RegistryError(f"subject {subject} has schemas of type {schema_type}; expected {kind}")
         return _parse_registered(body)
 
-    async def compatibility(self, subject: str = "") -> str:
+    async def get_compatibility(self, subject: str = "") -> str:
         """The compatibility level of a subject, or the global one."""
         path = f"/config/{_quote(subject)}?defaultToGlobal=true" if subject else "/config"
         return str((await self._request("GET", path))["compatibilityLevel"])

@@ -15,7 +15,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.schema_registry import NotRegisteredError
-from sixfold.schema_registry.settings import SubjectStrategy, subject_name
+from sixfold.schema_registry.settings import SubjectStrategy, format_subject_name
 from sixfold_events import Event, canonical, compatibility
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ async def fetch_subjects(client: RegistryClient, subjects: Iterable[str]) -> dic
         except NotRegisteredError:
             numbers = []
         versions = [await client.version(subject, number) for number in numbers]
-        remote_subjects[subject] = RemoteSubject(await client.compatibility(subject), versions)
+        remote_subjects[subject] = RemoteSubject(await client.get_compatibility(subject), versions)
     return remote_subjects
 
 
@@ -101,7 +101,7 @@ def plan(
     }
     steps = []
     for frozen in schemas:
-        subject = subject_name(strategy, frozen.topic, frozen.schema)
+        subject = format_subject_name(strategy, frozen.topic, frozen.schema)
         remote_subject = remote_subjects[subject]
         text = canonical.to_text(frozen.schema)
         existing = next(

@@ -18,7 +18,7 @@ from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.schema_registry import announcements
-from sixfold.schema_registry.settings import Identifier, RegistrySettings, from_environment, subject_name
+from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
 from sixfold_events import DecodeError, Event, avro, canonical, protobuf_format
 from sixfold_events.event import Format
 from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError
@@ -104,7 +104,7 @@ class SchemaResolver:
         reason = ""
         if self._client is not None:
             try:
-                return await self._client.schema(unknown.identifier), ""
+                return await self._client.get_schema(unknown.identifier), ""
             except schema_registry.RegistryError as error:
                 if error.status in (401, 403):
                     raise schema_registry.RegistryUnavailableError(str(error)) from error  # the record is not at fault
@@ -151,7 +151,7 @@ class SchemaResolver:
         if self._client is None:
             await self._announce(announcements.filter_user_types(classes))
             return
-        for cls in _registered_types(classes):
+        for cls in _filter_registered_types(classes):
             await self._register(cls, self._register_with_retry)
 
     async def get_schema_prefix(self, cls: type[Event]) -> avro.SchemaIdPrefix | None:
@@ -162,7 +162,7 @@ class SchemaResolver:
         """
         if self._client is None:
             await self._announce(announcements.filter_user_types([cls]))
-        elif self._process.registry.get_schema_prefix(cls) is None and _registered_types([cls]):
+        elif self._process.registry.get_schema_prefix(cls) is None and _filter_registered_types([cls]):
             await self._register(cls, self._register_once)
         return self._process.registry.get_schema_prefix(cls)
 
@@ -171,8 +171,8 @@ class SchemaResolver:
             await announcements.announce(self._process.bus, classes, self._process.clock)
         if self._settings.identifier is Identifier.HEADER:
             for cls in classes:
-                guid = canonical.guid(canonical.to_text(avro.codec(cls).schema))
-                self._process.registry.set_schema_prefix(cls, avro.prefix_for_guid(guid))
+                guid = canonical.compute_guid(canonical.to_text(avro.codec(cls).schema))
+                self._process.registry.set_schema_prefix(cls, avro.build_guid_prefix(guid))
 
     async def _register(self, cls: type[Event], lookup: SchemaLookup) -> None:
         message = protobuf_format.codec(cls) if cls.__event__.format == "protobuf" else None
@@ -181,7 +181,9 @@ class SchemaResolver:
             schema: avro.Schema = {"type": "record", "name": name}
         else:
             schema = avro.build_schema(cls)
-        registered = await lookup(cls, subject_name(self._settings.subjects, cls.__event__.topic, schema), schema)
+        registered = await lookup(
+            cls, format_subject_name(self._settings.subjects, cls.__event__.topic, schema), schema
+        )
         if registered is None:
             return
         if cls.__event__.format not in _FOREIGN:
@@ -244,20 +246,20 @@ class SchemaResolver:
 
     def _build_prefix(self, registered: RegisteredSchema) -> avro.SchemaIdPrefix:
         if self._settings.identifier is Identifier.PREFIX:
-            return avro.prefix_for_id(registered.id)
+            return avro.build_id_prefix(registered.id)
         if registered.guid is None:
             raise errors.UsageError(
                 "the schema registry has no GUIDs (Confluent's has them since 8.0); set "
                 "SIXFOLD_REGISTRY_IDENTIFIER=prefix"
             )
-        return avro.prefix_for_guid(registered.guid)
+        return avro.build_guid_prefix(registered.guid)
 
 
 _FOREIGN: dict[Format, str] = {"protobuf": "PROTOBUF", "json-schema": "JSON"}
 """Formats whose schemas others register, with their type in the registry."""
 
 
-def _registered_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
+def _filter_registered_types(classes: Iterable[type[Event]]) -> list[type[Event]]:
     """Returns the event classes in `classes` whose records contain a schema id from the registry, each once."""
     foreign = [cls for cls in dict.fromkeys(classes) if cls.__event__.format in _FOREIGN]
     return [*announcements.filter_user_types(classes), *foreign]

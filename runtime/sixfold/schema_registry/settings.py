@@ -185,9 +185,9 @@ def _parse_choice(kind: type[E], text: str, default: E, name: str) -> E:
         raise errors.UsageError(f"{name}: expected one of {choices}, found {text!r}") from None
 
 
-def subject_name(strategy: SubjectStrategy, topic: str, schema: Any) -> str:
+def format_subject_name(strategy: SubjectStrategy, topic: str, schema: Any) -> str:
     """Returns the schema registry's subject name for `schema` on `topic`. `strategy` is the naming rule to use."""
-    record = canonical.full_name(schema)
+    record = canonical.get_full_name(schema)
     match strategy:
         case SubjectStrategy.TOPIC:
             return f"{topic}-value"

@@ -22,14 +22,14 @@ from typing import Any
 
 from sixfold import errors, topics
 from sixfold.bus.base import Bus, BusError, Record, State, TopicSpec
-from sixfold.bus.partitioner import partition_for
+from sixfold.bus.partitioner import select_partition
 from sixfold.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold_events import Event
 
 _REBUILD = "publish the events again, by key, to a new topic, and read that one under another name= (docs/guides/co-partitioning.md shows how)"
 
-_partition_for = functools.lru_cache(10_000)(partition_for)
+_partition_for = functools.lru_cache(10_000)(select_partition)
 """Cached, because most keys occur repeatedly. Hashing a key costs a fifth of an event that needs no other work."""
 _HANDLED = (Event, Record)
 """Types of decoded records that are not skipped."""
@@ -134,7 +134,7 @@ class Copartitioning:
         key = record.key[:100].decode(errors="replace")
         raise self._error(
             f"{_format_position(record)} has the key {key!r}, which belongs to partition {expected} of {partitions} (murmur2)",
-            f"{_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
+            f"{_describe_likely_cause(record.key, record.partition, partitions)}. For existing records, {_REBUILD}",
         )
 
     def _partition_count_error(self, name: str, before: int, now: int, first: str) -> CopartitioningError:
@@ -164,7 +164,7 @@ def _format_position(record: Record) -> str:
     return f"{record.topic}:{record.partition}:{record.offset}"
 
 
-def _likely_cause(key: bytes, partition: int, partitions: int) -> str:
+def _describe_likely_cause(key: bytes, partition: int, partitions: int) -> str:
     """Returns a hint for an error message: which Kafka client would put `key` in `partition`, and how to fix it."""
     if zlib.crc32(key) % partitions == partition:
         return "This is the default of librdkafka (confluent-kafka): set partitioner=murmur2_random in the producer"

@@ -1,7 +1,7 @@
 """Deduplicates redelivered events, for delivery "effectively-once".
 
 An event may arrive twice with the same source and id, because of a producer's retry, a crash between outputs and
-commit, or a redelivery to an upstream function (`cloudevents.deterministic_id`). A function with
+commit, or a redelivery to an upstream function (`cloudevents.derive_event_id`). A function with
 `delivery="effectively-once"` skips events that it has handled. It stores an eight-byte digest per event. Among a
 million events, two have the same digest with a probability of 1 in 37 million. The digests of a commit are stored in a
 single row, together with its outputs and offsets. A new owner of the partition reads these rows.

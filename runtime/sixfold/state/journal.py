@@ -68,10 +68,10 @@ class Journal:
         self.interrupted_attempts: dict[TopicPartition, dict[int, int]] = {}
         """Attempts during which the previous process died, by partition and offset; empty after a normal shutdown."""
         for slot in range(size // SLOT_BYTES):
-            for record in self.in_flight(slot):
+            for record in self.read_in_flight(slot):
                 self.interrupted_attempts.setdefault(record.partition, {})[record.offset] = record.attempt
 
-    def in_flight(self, slot: int) -> list[InFlightRecord]:
+    def read_in_flight(self, slot: int) -> list[InFlightRecord]:
         """Returns the records that the handler call with the number `slot` is working on."""
         records: list[InFlightRecord] = []
         for index in range(RUNS_MAX):
@@ -83,7 +83,7 @@ class Journal:
             ]
         return records
 
-    def numbers(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
+    def assign_numbers(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
         """Returns the number that stands for each partition in the journal file. A partition's number never changes."""
         new_partitions = [partition for partition in partitions if partition not in self._partitions]
         if new_partitions:
@@ -98,7 +98,7 @@ class Journal:
     def begin(self, slot: int, records: Sequence[tuple[Record, int]], attempt: int) -> None:
         """Records in the journal that a handler call starts to work on `records`. `slot` is the index of its entry.
 
-        `records` has pairs: a record, and its partition's number from the method `numbers`. Offsets must ascend within
+        `records` has pairs: a record, and its partition's number from the method `assign_numbers`. Offsets must ascend within
         each partition. Only the first `RUNS_MAX - 1` ranges of consecutive offsets are recorded.
         """
         (first, number), (last, _) = records[0], records[-1]

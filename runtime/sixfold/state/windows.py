@@ -97,7 +97,7 @@ class Tumbling(_Spec):
     def __post_init__(self) -> None:
         _check(self.name, size_s=self.size_s)
 
-    def starts(self, at_ms: int) -> list[int]:
+    def compute_starts(self, at_ms: int) -> list[int]:
         """Start times of the windows that contain `at_ms`."""
         return [at_ms - at_ms % self.size_ms]
 
@@ -129,7 +129,7 @@ class Hopping(_Spec):
                 f"{WINDOWS_PER_EVENT_MAX} or fewer; use a longer step_s"
             )
 
-    def starts(self, at_ms: int) -> list[int]:
+    def compute_starts(self, at_ms: int) -> list[int]:
         """Start times of the windows that contain `at_ms`, in ascending order."""
         last, step = at_ms - at_ms % self.step_ms, self.step_ms
         return list(range(last - (self.size_ms - 1 - at_ms % step) // step * step, last + 1, step))
@@ -212,12 +212,12 @@ class Window:
         self, spec: Tumbling | Hopping, key: str, at_ms: int, value: Any, before: int, next_end: int | None
     ) -> tuple[Added, int | None]:
         late = False
-        for start in spec.starts(at_ms):
+        for start in spec.compute_starts(at_ms):
             end = start + spec.size_ms
             if end <= before:
                 late = True
                 continue
-            row = _row_key(end, start, key)
+            row = _format_row_key(end, start, key)
             aggregate = await self._rows.get(row, spec.initial)
             self._rows.put(row, spec.add(copy.deepcopy(aggregate) if aggregate is spec.initial else aggregate, value))
             next_end = end if next_end is None else min(end, next_end)
@@ -233,14 +233,14 @@ class Window:
         first, last, other_sessions, joined = at_ms, at_ms, [], []
         for start, end in await self._rows.get(index, []):  # first and last event time of each session, sorted
             if at_ms - gap < end and start < at_ms + gap:
-                row = _row_key(end + gap, start, key)
+                row = _format_row_key(end + gap, start, key)
                 joined.append(await self._rows.get(row))
                 self._rows.delete(row)
                 first, last = min(first, start), max(last, end)
             else:
                 other_sessions.append((start, end))
         aggregate = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
-        self._rows.put(_row_key(last + gap, first, key), aggregate)
+        self._rows.put(_format_row_key(last + gap, first, key), aggregate)
         self._rows.put(index, sorted([*other_sessions, (first, last)]))
         end_ms = last + gap
         return Added([]), end_ms if next_end is None else min(next_end, end_ms)
@@ -260,9 +260,9 @@ class Window:
         self._rows.put(row, values)
         # The end of a row is when its last value leaves all windows, so closing it deletes the values, too.
         if old:
-            self._rows.delete(_row_key(old[-1][0] + size, 0, key))
+            self._rows.delete(_format_row_key(old[-1][0] + size, 0, key))
         end = values[-1][0] + size
-        self._rows.put(_row_key(end, 0, key), None)
+        self._rows.put(_format_row_key(end, 0, key), None)
         aggregate = copy.deepcopy(spec.initial)
         for value_ms, window_value in values:
             if at_ms - size < value_ms <= at_ms:
@@ -301,7 +301,7 @@ class Window:
             self._rows.delete(index)
 
 
-def _row_key(end: int, start: int, key: str) -> str:
+def _format_row_key(end: int, start: int, key: str) -> str:
     return f"{end:016d}/{start:016d}/{key}"
 
 

@@ -83,7 +83,7 @@ TRANSITIONS: dict[tuple[ChildState, ChildEvent], tuple[ChildState, ChildAction]]
 
 
 def step(state: ChildState, event: ChildEvent) -> tuple[ChildState, ChildAction]:
-    """Returns the next state of a supervised process after the event `event`, and the action to take."""
+    """Returns the next state of a supervised process after `event`, and the action to take."""
     return TRANSITIONS.get((state, event), (state, ChildAction.NOTHING))
 
 
@@ -103,13 +103,13 @@ class RestartPolicy:
     """Time between the stop request (SIGTERM) and SIGKILL. A worker may need all of its own timeouts."""
 
 
-def delay_s(policy: RestartPolicy, failures: int, rng: random.Random) -> float:
+def compute_delay_s(policy: RestartPolicy, failures: int, rng: random.Random) -> float:
     """Returns the seconds to wait before a restart. `failures` is the number of crashes in a row, at least 1."""
     jitter = (1 - policy.jitter, 1 + policy.jitter)
-    return Backoff(policy.backoff_s, policy.backoff_max_s, rng=rng, jitter=jitter).delay_s(failures)
+    return Backoff(policy.backoff_s, policy.backoff_max_s, rng=rng, jitter=jitter).compute_delay_s(failures)
 
 
-def failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> int:
+def count_failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> int:
     """Returns a process's new count of crashes in a row, after it ran for `ran_s` seconds and crashed.
 
     `failures` is the count so far. After a run of at least `policy.steady_s` seconds, the count starts again at 1.
@@ -222,7 +222,7 @@ class Child:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def apply(self, event: ChildEvent) -> None:
-        """Moves the child process to its next state for the event `event`.
+        """Moves the child process to its next state for `event`.
 
         Also does what that transition requires, such as starting or terminating the process.
         """
@@ -234,7 +234,7 @@ class Child:
         elif action is ChildAction.TERMINATE:
             self._start_task(self._terminate())
         elif action is ChildAction.SCHEDULE:
-            wait_s = delay_s(self._policy, self._failures, self._rng)
+            wait_s = compute_delay_s(self._policy, self._failures, self._rng)
             structlog.get_logger().warning(
                 "a process ended unexpectedly and will be restarted",
                 action="process_restarts",
@@ -297,7 +297,7 @@ class Child:
             else:
                 self._reason = self._describe_exit(code)
                 ran_s = self._clock.monotonic() - self._started
-                self._failures = failures_after(self._policy, self._failures, ran_s)
+                self._failures = count_failures_after(self._policy, self._failures, ran_s)
         self._process = None
         self.apply(end_event)
 
@@ -376,10 +376,10 @@ class Child:
         if self._is_unresponsive:
             return f"killed: its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s"
         cause = f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"
-        last = self._last_log_line() if code > 0 else ""
+        last = self._read_last_log_line() if code > 0 else ""
         return f"{cause}: {last}" if last else cause
 
-    def _last_log_line(self) -> str:
+    def _read_last_log_line(self) -> str:
         """The last line of the process's log, truncated; empty if it writes to the terminal."""
         if self._log is None:
             return ""

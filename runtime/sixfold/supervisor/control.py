@@ -57,7 +57,7 @@ class ProcessStatus(msgspec.Struct, frozen=True, kw_only=True):
     crashes: int = 0
     """How often it has ended in a row; 0 if a signal killed it the last time."""
 
-    def problem(self) -> str:
+    def describe_problem(self) -> str:
         """Returns why the process will not work without help, and what to do; empty if it runs or may run soon."""
         if self.state == "stopped" and self.reason:  # without a reason, its turn to start has not come
             return f"the process {self.name} is stopped; start it with `sixfold start {self.name}`"
@@ -75,11 +75,11 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str
     processes: tuple[ProcessStatus, ...] = ()
 
-    def problem(self, name: str) -> str:
+    def describe_problem(self, name: str) -> str:
         """Returns the problem of the process `name`, or of one `name.*` if all of those have one; otherwise empty."""
         exact = [process for process in self.processes if process.name == name]
         selected = exact or [process for process in self.processes if process.name.startswith(f"{name}.")]
-        problems = [process.problem() for process in selected]
+        problems = [process.describe_problem() for process in selected]
         return problems[0] if problems and all(problems) else ""
 
     def describe_pending(self) -> str:
@@ -202,7 +202,7 @@ async def remove(data_dir: Path, name: str) -> None:
 
 async def _exchange(data_dir: Path, control_request: Request) -> Reply:
     try:
-        with platform.socket_address(data_dir / DIRECTORY / SOCKET) as path:
+        with platform.open_socket_address(data_dir / DIRECTORY / SOCKET) as path:
             reader, writer = await asyncio.open_unix_connection(path, limit=_REPLY_BYTES_MAX)
     except OSError as error:
         raise NoSystemError(
@@ -258,7 +258,7 @@ class ControlServer:
         directory.chmod(0o700)
         # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
         options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
-        with platform.socket_address(directory / SOCKET) as path:
+        with platform.open_socket_address(directory / SOCKET) as path:
             self._server = await asyncio.start_unix_server(self._accept, path, limit=_REQUEST_BYTES_MAX, **options)
         (directory / SOCKET).chmod(0o600)
         return self

@@ -39,7 +39,7 @@ FINISHED_CODE = 79
 """Exit code of a process that has completed its work. Not used by Python, shells and sysexits.h (64 to 78)."""
 
 
-def listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
+def get_listening_socket(environment: MutableMapping[str, str]) -> socket.socket | None:
     """The socket that the supervisor opened for this process, or None."""
     descriptor = environment.pop(LISTEN_VARIABLE, None)
     if descriptor is None:
@@ -123,7 +123,7 @@ async def run_process(entrypoint: Entrypoint) -> None:
                 hold_process_lock(entrypoint.data_dir, name, clock, wait_s=LOCK_WAIT_S if channel else 0.0)
             )
         mark_ready = stack.enter_context(
-            _ready_marker(entrypoint.data_dir / control.DIRECTORY / f"{name}{READY_SUFFIX}")
+            _manage_ready_marker(entrypoint.data_dir / control.DIRECTORY / f"{name}{READY_SUFFIX}")
         )
         await _connect_to_bus(process, entrypoint, stack, is_supervised=channel is not None)
         stack.push_async_callback(process.resources.close)
@@ -200,7 +200,7 @@ def _on_supervisor_lost(process: Process) -> None:
 
 
 @contextlib.contextmanager
-def _ready_marker(path: Path) -> Iterator[Callable[[], None]]:
+def _manage_ready_marker(path: Path) -> Iterator[Callable[[], None]]:
     """Yields a function that creates the empty marker file `path`. Deletes the file on entry and on exit.
 
     If the file cannot be created, the process continues without it.

@@ -183,7 +183,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
 def prepare_shared_memory(catalog: Catalog) -> None:
     """Loads data before the fork, so that the forked processes share its memory.
 
-    The data is the event schemas in the catalog `catalog`, OpenSSL's tables, and the loggers.
+    The data is the event schemas in `catalog`, OpenSSL's tables, and the loggers.
     """
     if extras.is_installed("services"):
         from cryptography.hazmat.primitives import serialization

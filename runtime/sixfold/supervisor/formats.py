@@ -209,7 +209,7 @@ def _check_bus(data_dir: Path, stamp: Stamp | None, catalog: Catalog | None) -> 
     try:
         log = bus.inspect_log(data_dir)
         existing = log.topics if log else {}
-        declared = catalog.topics_on(existing) if catalog and existing else ()
+        declared = catalog.resolve_topics(existing) if catalog and existing else ()
         conflicts = [step for step in topics.plan(declared, existing).conflicts if "partitions" in step.changes]
         if log and log.unreadable:
             yield _build_finding(

@@ -56,10 +56,10 @@ class Settings:
     apps: tuple[str, ...] = ()
     """The user's apps (`module:attribute` or a file) whose functions are also run."""
     home: bool = True
-    """False in a zone other than the home zone; see `outside_home`."""
+    """False in a zone other than the home zone; see `adapt_outside_home`."""
 
 
-def outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:
+def adapt_outside_home(settings: Settings, capabilities: Iterable[Capability]) -> Settings:
     """Adapts `settings` for a zone that is not the home zone. Only the home zone has the data that is not replicated.
 
     Capabilities and processes that need this data are left out. Raises UsageError if `settings.only` names such a
@@ -132,12 +132,12 @@ def run_command(settings: Settings, name: str) -> tuple[str, ...]:
     return (*_build_run_prefix(settings, bus=True), name)
 
 
-def consuming_functions(functions: Iterable[AnyFunction]) -> list[str]:
+def list_consuming_functions(functions: Iterable[AnyFunction]) -> list[str]:
     """Returns the names of those functions that consume topics. If they are the user's, each gets its own process."""
     return [function.name for function in functions if function.topics or function.topic_patterns]
 
 
-def instance_name(service: Service, options: Mapping[str, str]) -> str:
+def format_instance_name(service: Service, options: Mapping[str, str]) -> str:
     """Returns the process name of a service's instance: `volume.storage.a1` for the option {"node": "a1"}."""
     return ".".join((service.name, *(options[name] for name in service.options if name in options)))
 
@@ -150,7 +150,7 @@ def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]
     args = [word for option, value in options.items() for word in (f"--{option}", value)]
     program = (*_build_run_prefix(settings, bus=service.bus), service.name)
     return ProcessSpec(
-        name=instance_name(service, options),
+        name=format_instance_name(service, options),
         command=(*program, *args),
         stage=-1 if service.outside_home else 0 if service.bus else 1,
     )

@@ -240,7 +240,7 @@ class ForkSpawner:
             return await self._exec_spawner.spawn(launch)
         async with self._lock:
             try:
-                channel = await self._ready_server()
+                channel = await self._ensure_server_ready()
             except OSError as error:
                 structlog.get_logger().warning(
                     "the fork server does not start; processes are executed instead",
@@ -276,7 +276,7 @@ class ForkSpawner:
             descriptors=tuple(launch.descriptors),
         )
 
-    async def _ready_server(self) -> socket.socket:
+    async def _ensure_server_ready(self) -> socket.socket:
         """The channel to a fork server that has finished its imports. Raises OSError if there is none."""
         if self._channel is not None and self._is_server_ready and _has_ended(self._channel):
             await self._end_server()  # it had been running and has ended

@@ -162,7 +162,10 @@ class Supervisor:
             if service.current is not None
         }
         for spec in plan.plan(
-            self._catalog.capabilities, self._settings, current, plan.consuming_functions(self._catalog.user_functions)
+            self._catalog.capabilities,
+            self._settings,
+            current,
+            plan.list_consuming_functions(self._catalog.user_functions),
         ):
             if spec.name not in self._children:
                 self._children[spec.name] = Child(
@@ -191,7 +194,7 @@ class Supervisor:
                     f"no bus responds at {url} within {BUS_WAIT_S:g} s; check the address and that Kafka is "
                     "running there, or omit --bus to use the embedded bus"
                 ) from None
-            await connection.create_topics(self._catalog.topics_to_create(await connection.topics()))
+            await connection.create_topics(self._catalog.list_topics_to_create(await connection.topics()))
             yield connection
 
     async def _wait_for_previous_processes(self) -> None:

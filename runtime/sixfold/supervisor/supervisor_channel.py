@@ -84,7 +84,7 @@ class SupervisorChannel:
 
     def _schedule_heartbeats(self, loop: asyncio.AbstractEventLoop) -> None:
         self._send_heartbeat()
-        loop.call_later(clocks.until_tick_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
+        loop.call_later(clocks.compute_tick_delay_s(loop.time(), HEARTBEAT_INTERVAL_S), self._schedule_heartbeats, loop)
 
     def watch(self, on_lost: Callable[[], None], *, grace_s: float = GRACE_S) -> None:
         """Starts a thread that waits for the supervisor to end.

@@ -241,7 +241,7 @@ class BoundedFile:
         """Rotates the file if it is full, now and every `ROTATION_CHECK_S` seconds. Call it in the event loop."""
         self.write("")
         loop = asyncio.get_running_loop()
-        loop.call_later(clocks.until_tick_s(loop.time(), ROTATION_CHECK_S), self.watch)
+        loop.call_later(clocks.compute_tick_delay_s(loop.time(), ROTATION_CHECK_S), self.watch)
 
     def _rotate(self) -> None:
         with contextlib.suppress(FileNotFoundError):  # it was deleted
@@ -271,7 +271,7 @@ class _StructlogHandler(logging.Handler):
         self._retries: dict[tuple[str, str], tuple[float, float]] = {}
         """First and last time of each message of the Kafka client, by logger and text without arguments."""
 
-    def _level(self, record: logging.LogRecord) -> int:
+    def _choose_level(self, record: logging.LogRecord) -> int:
         if not record.name.startswith(_KAFKA_CLIENT) or record.exc_info:
             return record.levelno
         message = record.name, str(record.msg)
@@ -290,7 +290,7 @@ class _StructlogHandler(logging.Handler):
         if type(error).__module__ == _BROKERS_ERRORS:
             # For a lost broker or connection, the stack in the client is not useful.
             message, error = f"{message}: {error}", None
-        level = min(self._level(record) // 10 * 10, logging.CRITICAL)  # structlog knows only the standard levels
+        level = min(self._choose_level(record) // 10 * 10, logging.CRITICAL)  # structlog knows only the standard levels
         structlog.get_logger().log(level, message, logger=record.name, exc_info=error)
 
 

@@ -201,12 +201,12 @@ METRICS: tuple[Metric, ...] = (
 NAMES: tuple[str, ...] = tuple(metric.name for metric in METRICS)
 
 
-def reports_to_samples(reports: Iterable[ProcessMetricsReported]) -> list[Sample]:
+def to_samples(reports: Iterable[ProcessMetricsReported]) -> list[Sample]:
     """Converts the metrics reports of processes to Prometheus samples. Skips processes that were shut down normally."""
     samples: list[Sample] = []
     for report in reports:
         if not report.stopped:
-            samples += [sample for function in report.functions for sample in _function_samples(report, function)]
+            samples += [sample for function in report.functions for sample in _build_function_samples(report, function)]
             samples += [
                 Sample(count.metric, {**count.labels, "process": report.process}, count.count)
                 for count in report.counts
@@ -214,7 +214,7 @@ def reports_to_samples(reports: Iterable[ProcessMetricsReported]) -> list[Sample
     return samples
 
 
-def _function_samples(report: ProcessMetricsReported, function: FunctionReport) -> list[Sample]:
+def _build_function_samples(report: ProcessMetricsReported, function: FunctionReport) -> list[Sample]:
     labels = {"function": function.function, "process": report.process}
     samples = [
         Sample(metric.name, labels, float(getattr(function, field))) for field, metric in {**COUNTERS, **GAUGES}.items()
@@ -224,13 +224,17 @@ def _function_samples(report: ProcessMetricsReported, function: FunctionReport) 
         samples.append(Sample(BREAKER.name, labels, float(BREAKER_STATES.get(function.breaker, 0))))
     if function.standby_lag is not None:
         samples.append(Sample(STANDBY.name, labels, float(function.standby_lag)))
-    samples += _histogram(DURATION, labels, report.duration_bounds_s, function.duration_counts, function.duration_sum_s)
+    samples += _build_histogram_samples(
+        DURATION, labels, report.duration_bounds_s, function.duration_counts, function.duration_sum_s
+    )
     if function.batch_records:
-        samples += _histogram(BATCH, labels, report.batch_bounds, function.batch_counts, function.batch_records)
+        samples += _build_histogram_samples(
+            BATCH, labels, report.batch_bounds, function.batch_counts, function.batch_records
+        )
     return samples
 
 
-def _histogram(
+def _build_histogram_samples(
     metric: Metric, labels: Mapping[str, str], bounds: Sequence[float], counts: Sequence[int], observed_sum: float
 ) -> list[Sample]:
     samples: list[Sample] = []

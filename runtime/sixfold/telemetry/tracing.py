@@ -56,7 +56,7 @@ SEND, CREATE, PROCESS = "send", "create", "process"
 """Operations: publishing an event, emitting an event that is published with others, handling records."""
 
 
-def span_attributes(values: Mapping[str, Value | None]) -> dict[str, Value]:
+def to_span_attributes(values: Mapping[str, Value | None]) -> dict[str, Value]:
     """Replaces short keys such as `topic` by OpenTelemetry's attribute names. Omits None and empty strings."""
     return {ATTRIBUTE_NAMES[key]: value for key, value in values.items() if value is not None and value != ""}
 
@@ -147,9 +147,9 @@ class Tracing:
             parent = self._parse_traceparent(attributes.traceparent)
             span = self._tracer.start_span(
                 f"{SEND} {record.topic}",
-                context=None if parent is None else self._parent_context(attributes.traceparent),
+                context=None if parent is None else self._extract_parent_context(attributes.traceparent),
                 kind=self._trace.SpanKind.PRODUCER,
-                attributes=self._attributes(SEND, record.topic, system, attributes),
+                attributes=self._build_attributes(SEND, record.topic, system, attributes),
             )
             spans.append(span)
             other_headers = [header for header in record.headers if header[0] != "traceparent"]
@@ -172,9 +172,9 @@ class Tracing:
         """
         span = self._tracer.start_span(
             f"{CREATE} {topic}",
-            context=self._parent_context(attributes.traceparent),
+            context=self._extract_parent_context(attributes.traceparent),
             kind=self._trace.SpanKind.PRODUCER,
-            attributes=self._attributes(CREATE, topic, system, attributes),
+            attributes=self._build_attributes(CREATE, topic, system, attributes),
         )
         span.end()
         return format_traceparent(span.get_span_context())
@@ -185,8 +185,8 @@ class Tracing:
     ) -> Iterator[str]:
         """Creates a span for the handling of one record. Yields the traceparent for its emitted events."""
         values = {
-            **self._attributes(PROCESS, record.topic, system, attributes),
-            **span_attributes(
+            **self._build_attributes(PROCESS, record.topic, system, attributes),
+            **to_span_attributes(
                 {
                     "group": group,
                     "partition": str(record.partition),
@@ -196,15 +196,15 @@ class Tracing:
                 }
             ),
         }
-        with self._consumer_span(record.topic, values, [attributes.traceparent]) as span:
+        with self._start_consumer_span(record.topic, values, [attributes.traceparent]) as span:
             yield format_traceparent(span.get_span_context())
 
     def wrap_batch_handler(self, call: Handler, group: str, system: str, records: Sequence[Record]) -> Handler:
         """Wraps the handler `call` in a tracing span for a batch, with links to the spans that created `records`."""
 
-        async def traced(events: Any, effects: Any) -> Any:
+        async def call_traced(events: Any, effects: Any) -> Any:
             topic = records[0].topic
-            values = span_attributes(
+            values = to_span_attributes(
                 {
                     "system": system,
                     "operation": PROCESS,
@@ -216,24 +216,24 @@ class Tracing:
                 }
             )
             parents = [_get_header(record, "traceparent") for record in records[:LINKS_MAX]]
-            with self._consumer_span(topic, values, parents, is_single_record=False) as span:
+            with self._start_consumer_span(topic, values, parents, is_single_record=False) as span:
                 result = await call(events, effects)
                 if effects.failures:
                     first = next(iter(effects.failures.values()))
                     self._record_error(span, first)
-                    span.set_attributes(span_attributes({"failed": len(effects.failures)}))
+                    span.set_attributes(to_span_attributes({"failed": len(effects.failures)}))
                 return result
 
-        return traced
+        return call_traced
 
     @contextmanager
-    def _consumer_span(
+    def _start_consumer_span(
         self, topic: str, values: dict[str, Value], parents: Sequence[str], *, is_single_record: bool = True
     ) -> Iterator[Span]:
         contexts = [context for parent in parents if (context := self._parse_traceparent(parent)) is not None]
         with self._tracer.start_as_current_span(
             f"{PROCESS} {topic}",
-            context=self._parent_context(parents[0]) if is_single_record else self._parent_context(""),
+            context=self._extract_parent_context(parents[0]) if is_single_record else self._extract_parent_context(""),
             kind=self._trace.SpanKind.CONSUMER,
             attributes=values,
             links=[self._trace.Link(context) for context in contexts],
@@ -246,10 +246,10 @@ class Tracing:
                 self._record_error(span, error)
                 raise
 
-    def _attributes(
+    def _build_attributes(
         self, operation: str, topic: str, system: str, attributes: cloudevents.Attributes
     ) -> dict[str, Value]:
-        return span_attributes(
+        return to_span_attributes(
             {
                 "system": system,
                 "operation": operation,
@@ -265,7 +265,7 @@ class Tracing:
     def _record_error(self, span: Span, error: BaseException) -> None:
         span.record_exception(error)
         span.set_status(self._trace.StatusCode.ERROR, str(error))
-        span.set_attributes(span_attributes({"error": type(error).__qualname__}))
+        span.set_attributes(to_span_attributes({"error": type(error).__qualname__}))
 
     def _parse_traceparent(self, traceparent: str) -> SpanContext | None:
         match = _TRACEPARENT.match(traceparent)
@@ -275,7 +275,7 @@ class Tracing:
         span_context = self._trace.SpanContext(int(match[1], 16), int(match[2], 16), is_remote=True, trace_flags=flags)
         return span_context if span_context.is_valid else None
 
-    def _parent_context(self, traceparent: str) -> Any:
+    def _extract_parent_context(self, traceparent: str) -> Any:
         """Returns an OpenTelemetry context in which a new span becomes a child of `traceparent`.
 
         If `traceparent` is invalid, the context is empty. The current span is never used: it did not cause the event.
@@ -295,7 +295,7 @@ def format_traceparent(context: SpanContext) -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{int(context.trace_flags):02x}"
 
 
-def messaging_system(bus_url: str) -> str:
+def get_messaging_system(bus_url: str) -> str:
     """Returns the name of the messaging system for the attributes of spans: `kafka`, or else `sixfold`."""
     return "kafka" if bus_url.startswith("kafka:") else "sixfold"
 

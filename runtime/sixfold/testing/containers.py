@@ -63,7 +63,7 @@ class KafkaContainer(DockerContainer):
         super().__init__(image, **options)
         self._apps = apps
         # The broker tells clients this port, so it must be known before the start.
-        self._port = _free_port()
+        self._port = _find_free_port()
         advertised = f"CLIENT://127.0.0.1:{self._port},INSIDE://localhost:9094"
         for name, value in {**_KAFKA_SETTINGS, "ADVERTISED_LISTENERS": advertised, **(settings or {})}.items():
             self.with_env(f"KAFKA_{name}", value)
@@ -84,7 +84,7 @@ class KafkaContainer(DockerContainer):
         """Starts the broker and creates the topics."""
         super().start()
         if functions := [function for app in self._apps for function in app.functions]:
-            specs = list(topics.required_topics(functions, {}, {}).values())
+            specs = list(topics.collect_required_topics(functions, {}, {}).values())
             with futures.ThreadPoolExecutor(1) as thread:  # the caller may be a coroutine
                 thread.submit(asyncio.run, self._create(specs)).result()
         return self
@@ -106,7 +106,7 @@ class SixfoldContainer(DockerContainer):
 
     def __init__(self, image: str = LOCAL_IMAGE, **options: Any) -> None:
         super().__init__(image, **options)
-        self._port = _free_port()
+        self._port = _find_free_port()
         self.with_bind_ports(_GATEWAY_PORT, self._port)
         self.with_command("up --host 0.0.0.0")
         self.waiting_for(HttpWaitStrategy(_GATEWAY_PORT, "/health").with_startup_timeout(START_TIMEOUT_S))
@@ -129,7 +129,7 @@ class SixfoldContainer(DockerContainer):
         return {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self.token}
 
 
-def _free_port() -> int:
+def _find_free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]

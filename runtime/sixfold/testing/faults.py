@@ -169,7 +169,7 @@ class Chaos:
             assert self._create_worker is not None
             worker, stopping = self._create_worker(self._pending_rebalances.pop(0)), asyncio.Event()
             worker_task = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} second worker")
-            await _wait_until(lambda: worker_task.done() or bool(worker.backlog()), JOIN_TIMEOUT_S)  # noqa: B023 (used at once)
+            await _wait_until(lambda: worker_task.done() or bool(worker.count_backlog()), JOIN_TIMEOUT_S)  # noqa: B023 (used at once)
             await _wait_until(lambda: worker_task.done() or worker.counters.records > 0, EXTRA_WORKER_S)  # noqa: B023
             stopping.set()
             with contextlib.suppress(
@@ -181,7 +181,7 @@ class Chaos:
         handler = function.handler
 
         @functools.wraps(handler)
-        async def slow(event: Any, ctx: Context | BatchContext) -> Any:
+        async def call_slowly(event: Any, ctx: Context | BatchContext) -> Any:
             for record in ctx.records if isinstance(ctx, BatchContext) else [ctx.record]:
                 position = function.name, record.topic, record.partition, record.offset
                 rng = self._draw_fault("slow_handler", *position)
@@ -189,7 +189,7 @@ class Chaos:
                     await self._delay(rng)
             return await handler(event, ctx)
 
-        return dataclasses.replace(function, handler=slow)
+        return dataclasses.replace(function, handler=call_slowly)
 
     async def _delay(self, rng: random.Random) -> None:
         for _ in range(rng.randint(1, TURNS_MAX)):

@@ -399,7 +399,7 @@ class Harness:
     async def table_rows(self, function: AnyFunction, name: str) -> dict[bytes, bytes]:
         """Returns all stored rows of the function's table `name`, from all partitions, as undecoded bytes."""
         rows: dict[bytes, bytes] = {}
-        for topic in function.sources_among(await self.bus.topics()):
+        for topic in function.resolve_sources(await self.bus.topics()):
             for number in range((await self.bus.topics())[topic].partitions):
                 async with self.bus.assign([TopicPartition(topic, number)], group=function.name) as consumer:
                     rows.update(await consumer.scan_rows(name, number))
@@ -414,7 +414,7 @@ class Harness:
 
         If so, and no worker is busy, moves the test's clock to the earliest such time, if it is a `ManualClock`.
         """
-        activities = [run.worker.activity() for run in self._runners if run.worker is not None]
+        activities = [run.worker.get_activity() for run in self._runners if run.worker is not None]
         due = [due_s for activity in activities for due_s in activity.due_s]
         if not due:
             return False
@@ -432,7 +432,7 @@ class Harness:
             ):
                 return False
         busy = self.chaos.is_rebalancing or any(
-            run.worker is None or run.worker.activity().busy for run in self._runners
+            run.worker is None or run.worker.get_activity().busy for run in self._runners
         )
         return not busy and before == self._changes
 
@@ -444,7 +444,7 @@ class Harness:
                     await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
                 ).values()
             )
-            activity = run.worker.activity() if run.worker is not None else None
+            activity = run.worker.get_activity() if run.worker is not None else None
             states.append(f"{run.function.name} has {lag} unhandled records ({activity})")
         return "; ".join(states)
 

@@ -35,7 +35,7 @@ class BatchProcessor(Processor):
         self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False
     ) -> None:
         """Takes one batch of records from `queue`, calls the handler, and completes or retries the records."""
-        count, attempt = self._next_chunk(queue, exclusive=exclusive)
+        count, attempt = self._plan_next_chunk(queue, exclusive=exclusive)
         items = self._mark_started(self._queues.take(queue, count), attempt)
         now = self._process.clock.monotonic()
         if not items:
@@ -44,7 +44,7 @@ class BatchProcessor(Processor):
             for item in items:
                 self._dead_letter_exhausted(item, attempt - 1)
             return
-        if (open_until_s := self._breaker_open_until(now)) is not None:
+        if (open_until_s := self._get_breaker_open_until(now)) is not None:
             self._retry_later(queue, items, [Chunk(len(items), attempt)], open_until_s)
             return
         items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), attempt, now)
@@ -70,10 +70,10 @@ class BatchProcessor(Processor):
         if self._retry_topic is None or all(item.record.topic != self._retry_topic for item in items):
             return BatchEffects(self._function, items, self._process, [attempt] * len(items))
         originals = [(self._get_original(record), partition) for record, partition in items]
-        attempts = [self._attempt_number(item.record, attempt) for item in items]
+        attempts = [self._compute_attempt_number(item.record, attempt) for item in items]
         return BatchEffects(self._function, originals, self._process, attempts)
 
-    def _next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
+    def _plan_next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
         """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
 
         Records that failed together before a restart are retried together. `exclusive` is true if one of these records
@@ -160,7 +160,7 @@ class BatchProcessor(Processor):
         readable: list[int] = []
         wait_s = 0.0
         for index, (record, partition) in enumerate(items):
-            event, scope = decoded[index], self._ordering_scope(index, record, partition)
+            event, scope = decoded[index], self._get_ordering_scope(index, record, partition)
             if isinstance(event, errors.TemporaryError) and scope not in blocked and not self._is_expired(record):
                 wait_s = max(wait_s, self._wait_to_read_s(record, event))
                 blocked.add(scope)
@@ -213,7 +213,7 @@ class BatchProcessor(Processor):
                     elif digest is not None:
                         digests.add(digest)
             except Exception as error:
-                self._handle_failure(item, self._attempt_number(record, attempt), error, now_s)
+                self._handle_failure(item, self._compute_attempt_number(record, attempt), error, now_s)
                 continue
             if isinstance(event, SkipReason):
                 self._count_skipped(event, self._get_original(record))
@@ -248,7 +248,7 @@ class BatchProcessor(Processor):
                 self._journal.begin(slot.number, in_flight, attempt)
             call: tracing.Handler = functools.partial(self._executor.call, slot)
             if self._process.tracing is not None:
-                system = tracing.messaging_system(self._process.bus_url)
+                system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
             await call(events, effects)
         except ATTEMPT_ERRORS as raised:
@@ -275,7 +275,7 @@ class BatchProcessor(Processor):
         retries: list[queues.QueuedRecord] = []
         due_s, has_dropped_rows = now_s, False
         for index, item in enumerate(items):
-            scope = self._ordering_scope(index, item.record, item.partition)
+            scope = self._get_ordering_scope(index, item.record, item.partition)
             if scope in blocked:
                 retries.append(item)
                 continue
@@ -309,14 +309,14 @@ class BatchProcessor(Processor):
         self._succeed(record, partition, results, digest)
         return None
 
-    def _attempt_number(self, record: Record, attempt: int) -> int:
+    def _compute_attempt_number(self, record: Record, attempt: int) -> int:
         """Returns the attempt number of `record` in the `attempt`-th try of its batch.
 
         It includes the attempts that the record had before it came back through the retry topic.
         """
         return attempt + self._unwrap_retry(record).attempt - 1
 
-    def _ordering_scope(self, index: int, record: Record, partition: Partition) -> object:
+    def _get_ordering_scope(self, index: int, record: Record, partition: Partition) -> object:
         """Returns a value that is equal for all records of a batch that must be handled in order with `record`.
 
         Depending on the function's ordering, this is the partition, the partition and key, or only the record's
@@ -354,7 +354,7 @@ class BatchProcessor(Processor):
             return
         if self._function.uses_retry_topic and not isinstance(decision, retry.Drop | retry.StopFunction):
             for item in items:  # each record has its own attempt count
-                self._handle_failure(item, self._attempt_number(item.record, attempt), error, now_s)
+                self._handle_failure(item, self._compute_attempt_number(item.record, attempt), error, now_s)
             return
         if isinstance(decision, retry.SendToDeadLetters):
             self._counters.failures += 1

@@ -107,7 +107,7 @@ class Committer:
         elif self._timer is None:
             loop = asyncio.get_running_loop()
             # together with the other functions of the process
-            wait_s = clocks.until_tick_s(loop.time(), self.settings.linger_s)
+            wait_s = clocks.compute_tick_delay_s(loop.time(), self.settings.linger_s)
             self._timer = loop.call_later(wait_s, self._commit_requested.set)
         self.uncommitted_records += records  # inlines `count`
         if self.uncommitted_records >= self.settings.linger_records:
@@ -179,7 +179,7 @@ class Committer:
             if self.atomic:
                 await self._commit_separately()
             while self._sending:
-                batches = self._next_batches()
+                batches = self._select_next_batches()
                 await self._commit(batches)
                 del self._sending[: len(batches)]
                 self.uncommitted_bytes -= sum(batch.size_bytes for batch in batches)
@@ -210,7 +210,7 @@ class Committer:
         self.uncommitted_bytes -= sum(batch.size_bytes for batch in self._sending)
         self._sending.clear()
 
-    def _next_batches(self) -> list[CommitBatch]:
+    def _select_next_batches(self) -> list[CommitBatch]:
         """Returns the next pending batches of results that fit in one commit; at least one."""
         count, size = 1, self._sending[0].size_bytes
         for batch in islice(self._sending, 1, None):
@@ -270,7 +270,7 @@ class Committer:
         if any(batch.owner.owned and not assignment.issuperset(batch.offsets) for batch in batches):
             raise error  # only some partitions of a number were revoked: restart from the committed offsets
         if not revoked:
-            await self.clock.sleep(self.settings.bus_delay_s(fenced_count))
+            await self.clock.sleep(self.settings.compute_bus_delay_s(fenced_count))
 
     async def _on_rejected(self, batches: Sequence[CommitBatch], error: Exception) -> bool:
         """Narrows down what the bus rejected. Returns whether to send `batches` again immediately.
@@ -296,7 +296,7 @@ class Committer:
             self._log.warning(
                 "bus unavailable or full; commit will be retried", action="commit.waiting", reason=str(error)
             )
-        await self.clock.sleep(self.settings.bus_delay_s(wait_count))
+        await self.clock.sleep(self.settings.compute_bus_delay_s(wait_count))
 
     def _on_accepted(self, batches: Sequence[CommitBatch], wait_count: int) -> None:
         self.commit_count += 1
@@ -313,7 +313,7 @@ class Committer:
         return logger
 
     def _queue_behind_rejected(self, batch: CommitBatch) -> bool:
-        """Queues the batch `batch` if the bus rejected earlier batches of its partition. Returns True if so."""
+        """Queues `batch` if the bus rejected earlier batches of its partition. Returns True if so."""
         rejected_batches = self._rejected.get(batch.owner)
         if rejected_batches is not None:
             rejected_batches.append(batch)
@@ -337,7 +337,9 @@ class Committer:
         """Schedules a later commit of the batches in `batches`, because the bus rejected a dead letter in them."""
         owner.rejections += 1
         self._rejected[owner] = list(batches)
-        asyncio.get_running_loop().call_later(self.settings.bus_delay_s(owner.rejections), self._schedule_retry, owner)
+        asyncio.get_running_loop().call_later(
+            self.settings.compute_bus_delay_s(owner.rejections), self._schedule_retry, owner
+        )
         if owner.rejections % LOG_EVERY_REJECTIONS == 1:
             self._log.error(
                 "a partition waits because its dead letters cannot be stored; other partitions continue",
@@ -353,7 +355,7 @@ class Committer:
         self._commit_requested.set()
 
     def _on_batch_committed(self, batch: CommitBatch) -> None:
-        """Runs the callbacks of the batch `batch` after it was committed.
+        """Runs the callbacks of `batch` after it was committed.
 
         Also resets the count of how often the bus has rejected records of the batch's partition.
         """

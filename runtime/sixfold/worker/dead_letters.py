@@ -98,7 +98,7 @@ def to_dead_letter(
         value=record.value,
         key=record.key,
         headers=[
-            *original_headers(record.headers),
+            *strip_dead_letter_headers(record.headers),
             *((PREFIX + name, text.encode(errors="replace")) for name, text in details.items()),
         ],
     )
@@ -124,7 +124,7 @@ def parse_dead_letter(record: Record) -> DeadLetter:
         error_stack=details.get("error-stack", ""),
         key=record.key,
         value=record.value,
-        headers=original_headers(record.headers),
+        headers=strip_dead_letter_headers(record.headers),
         missing=details.get("missing", ""),
     )
 
@@ -145,7 +145,7 @@ def with_original_record(letter: DeadLetter, original: Record) -> DeadLetter:
     return msgspec.structs.replace(letter, key=original.key, value=original.value, headers=headers, missing="")
 
 
-def original_headers(headers: Iterable[Header]) -> list[Header]:
+def strip_dead_letter_headers(headers: Iterable[Header]) -> list[Header]:
     """`headers` without those added to dead letters."""
     return [header for header in headers if not header[0].startswith(PREFIX)]
 
@@ -169,7 +169,7 @@ async def ensure_failure_topics(bus: Bus, function: AnyFunction, names: Collecti
     it. Returns the new settings of all topics.
     """
     topic_specs = await bus.topics()
-    for spec in (topics.dead_letter_topic(function, topic_specs), topics.retry_topic(function, topic_specs)):
+    for spec in (topics.build_dead_letter_spec(function, topic_specs), topics.retry_topic(function, topic_specs)):
         existing = topic_specs.get(spec.name)
         if spec.name not in names:
             continue
@@ -243,7 +243,7 @@ class FailureTopics:
 
     async def _publish(self, record: NewRecord, limits: dict[str, int]) -> str:
         """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""
-        size, topic = validation.size_bytes(record.key, record.value, record.headers), record.topic
+        size, topic = validation.compute_size_bytes(record.key, record.value, record.headers), record.topic
         if size > limits.get(topic, size):
             return f"has {size:,} bytes, and topic {topic} allows {limits[topic]:,}"
         for _ in range(LIMIT_TRIES):
@@ -258,7 +258,7 @@ class FailureTopics:
 
 
 def _shrink(letter: NewRecord, reason: str) -> NewRecord:
-    """Returns a smaller copy of a dead letter that is too large to store. The reason `reason` is added as a header.
+    """Returns a smaller copy of a dead letter that is too large to store. `reason` is added as a header.
 
     The copy omits the record's value. If `letter` already has no value, the copy omits the key and the original
     headers.
@@ -305,7 +305,7 @@ class RedriveResult:
     """Skipped because their value is missing and the original record no longer exists."""
 
 
-async def unknown_functions(bus: Bus, functions: Collection[AnyFunction]) -> dict[str, AnyFunction]:
+async def find_unknown_functions(bus: Bus, functions: Collection[AnyFunction]) -> dict[str, AnyFunction]:
     """Returns placeholders, by name, for functions that have dead letters but are not among `functions`.
 
     These are event source mappings, or functions of apps that the caller did not load. The name and the input topic of
@@ -369,7 +369,7 @@ class DeadLetters:
     async def __aexit__(self, *details: object) -> None:
         await self._stack.aclose()
 
-    async def letters(self, *, handled: bool = False) -> AsyncIterator[ListedDeadLetter]:
+    async def iter_letters(self, *, handled: bool = False) -> AsyncIterator[ListedDeadLetter]:
         """Yields the function's dead letters that were not yet redriven or discarded, oldest first.
 
         If `handled` is true, yields all of them. Those of other functions that use the same topic are left out.
@@ -447,7 +447,7 @@ class DeadLetters:
         return dropped
 
     async def _select(self, numbers: Collection[int] | None) -> AsyncIterator[ListedDeadLetter]:
-        selected = [listed async for listed in self.letters() if numbers is None or listed.number in numbers]
+        selected = [listed async for listed in self.iter_letters() if numbers is None or listed.number in numbers]
         for listed in selected:
             yield listed
 

@@ -72,7 +72,7 @@ class EventDecoder:
         value = record.value
         if value is None:
             return self._decode_tombstone(record)
-        name = get_event_type(record) or self._type_without_header(record, value)
+        name = get_event_type(record) or self._infer_type(record, value)
         codec = self._codecs.get(name)
         if codec is not None and value.startswith(codec.prefix):
             return codec.decode_current(value)  # same result as `decode_as`, but faster
@@ -110,7 +110,7 @@ class EventDecoder:
             return SkipReason.FILTER
         return Tombstone(cls, record.key.decode(errors="surrogateescape"))
 
-    def _type_without_header(self, record: Record, value: bytes) -> bytes:
+    def _infer_type(self, record: Record, value: bytes) -> bytes:
         """The event type of a record without the header `ce_type`; empty if it is unknown. Raises DecodeError."""
         if record.headers and (event := cloudevents.parse_structured(value, record.headers)) is not None:
             return event.type.encode()

@@ -100,7 +100,7 @@ class Dispatcher:
         Each of these tasks waits until the delay of a record queue ends.
         """
         self._executor.close()
-        return self._delayed.tasks()
+        return self._delayed.list_tasks()
 
     async def wait_closed(self) -> None:
         """Waits until the child processes that run the handler have ended.
@@ -127,14 +127,14 @@ class Dispatcher:
     @property
     def retrying(self) -> int:
         """Number of record queues that are waiting to retry the failed records at their front."""
-        return sum(1 for queue in self._delayed.queues() if queue.state is queues.QueueState.WAITING)
+        return sum(1 for queue in self._delayed.list_queues() if queue.state is queues.QueueState.WAITING)
 
     @property
     def breaker(self) -> str:
         """State of the circuit breaker; empty if there is none."""
         return self._processor.breaker
 
-    def calls(self) -> Sequence[tuple[float, executor.WorkerSlot]]:
+    def list_calls(self) -> Sequence[tuple[float, executor.WorkerSlot]]:
         """Returns each running call of the handler: its start time, and the `WorkerSlot` whose task runs it."""
         return [(slot.started_s, slot) for slot in self._slots if slot.started_s is not None]
 
@@ -147,11 +147,11 @@ class Dispatcher:
         is_within_timeout = any(
             slot.started_s is not None and now_s - slot.started_s <= timeout_s for slot in self._slots
         )
-        return is_within_timeout or any(due_s > now_s for due_s in self._delayed.due_s())
+        return is_within_timeout or any(due_s > now_s for due_s in self._delayed.list_due_times_s())
 
-    def due_s(self) -> tuple[float, ...]:
+    def list_due_times_s(self) -> tuple[float, ...]:
         """Returns the monotonic times at which the current waits end: waits for a retry, or for a batch to fill."""
-        return self._delayed.due_s()
+        return self._delayed.list_due_times_s()
 
     def begin_revoke(self, partition: Partition) -> None:
         """Stops starting handlers for the records of `partition`, because the worker is releasing it.
@@ -160,7 +160,7 @@ class Dispatcher:
         record's offset could not be committed, and the next owner of the partition would handle it again.
         """
         partition.accepting = False
-        for queue in self._delayed.queues():
+        for queue in self._delayed.list_queues():
             if queue.state is queues.QueueState.WAITING:
                 self._release_waiting(queue)
         self._delayed.skip_rejected()

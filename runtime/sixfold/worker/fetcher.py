@@ -146,7 +146,7 @@ class Fetcher:
                 self.is_bus_unavailable = True
                 if failures == 1:
                     log.warning("bus unavailable; fetching will be retried", action="fetch.waiting", reason=str(error))
-                await self._clock.sleep(self._settings.bus_delay_s(failures))
+                await self._clock.sleep(self._settings.compute_bus_delay_s(failures))
                 continue
             self.started, self.is_bus_unavailable = True, False
             self.fetch_count += 1
@@ -210,9 +210,9 @@ class Fetcher:
                 size += partition.backlog_bytes
                 if self._is_blocked(partition) or partition.state.rejections:
                     return False
-        return records < self._records_max() and size < self._settings.backlog_bytes_max
+        return records < self._compute_records_max() and size < self._settings.backlog_bytes_max
 
-    def _records_max(self) -> int:
+    def _compute_records_max(self) -> int:
         return self._settings.backlog_records_max + self._settings.batching_records_max * len(self.partitions)
 
     async def _wait_for_capacity(self) -> None:
@@ -233,7 +233,7 @@ class Fetcher:
         share = 1 / (len(self.partitions) + 1)
         assignment = self._consumer.assignment()
         for tp, partition in self.partitions.items():
-            if tp in assignment and not partition.paused and self._backlog_fraction(partition) > share:
+            if tp in assignment and not partition.paused and self._compute_backlog_fraction(partition) > share:
                 partition.paused = True
                 self._paused.add(partition)
                 self._consumer.pause([tp])
@@ -241,7 +241,7 @@ class Fetcher:
     def _resume(self) -> None:
         assignment = self._consumer.assignment() if self._paused else frozenset()
         for partition in list(self._paused):
-            if not partition.accepting or self._backlog_fraction(partition) <= 0.5 / (len(self.partitions) + 1):
+            if not partition.accepting or self._compute_backlog_fraction(partition) <= 0.5 / (len(self.partitions) + 1):
                 partition.paused = False
                 self._paused.discard(partition)
                 if partition.accepting and partition.tp in assignment:
@@ -249,7 +249,7 @@ class Fetcher:
                 elif not partition.accepting:
                     self._logged_s.pop(partition, None)
 
-    def _backlog_fraction(self, partition: Partition) -> float:
+    def _compute_backlog_fraction(self, partition: Partition) -> float:
         """Returns the fraction of the worker's backlog limit that `partition` uses.
 
         It counts records or bytes, whichever gives the larger fraction. A blocked partition counts as 1.
@@ -257,7 +257,7 @@ class Fetcher:
         if self._is_blocked(partition) or partition.state.rejections:
             return 1.0
         return max(
-            partition.backlog_records / self._records_max(),
+            partition.backlog_records / self._compute_records_max(),
             partition.backlog_bytes / self._settings.backlog_bytes_max,
         )
 

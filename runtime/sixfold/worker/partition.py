@@ -52,7 +52,7 @@ class OutputValidator:
         self._partitions = {name: spec.partitions for name, spec in topics.items()}
         self._compacted = {name for name, spec in topics.items() if spec.cleanup is Cleanup.COMPACT}
 
-    def partition_count(self, topic: str) -> int:
+    def get_partition_count(self, topic: str) -> int:
         """Number of partitions of `topic` at the last update; 0 if it did not exist."""
         return self._partitions.get(topic, 0)
 
@@ -69,7 +69,7 @@ class OutputValidator:
         for (table, _), table_rows in rows.items():
             if table == timers.TABLE:
                 self._check_timers(function, table_rows)
-            total += rows_bytes(table_rows)
+            total += compute_rows_bytes(table_rows)
         if total > self._result_bytes_max:
             count = sum(map(len, rows.values()))
             raise OutputTooLargeError(
@@ -103,7 +103,7 @@ class OutputValidator:
         return size
 
 
-def rows_bytes(rows: Rows) -> int:
+def compute_rows_bytes(rows: Rows) -> int:
     """Returns the size of the keys and values of `rows` in bytes, plus a fixed overhead for each row."""
     size = OVERHEAD_BYTES * len(rows)
     for key, value in rows.items():
@@ -111,14 +111,14 @@ def rows_bytes(rows: Rows) -> int:
     return size
 
 
-def counted_bytes(record: NewRecord) -> int:
+def compute_record_bytes(record: NewRecord) -> int:
     """Returns the size of a record's key, value and headers in bytes, plus a fixed overhead."""
     return record_bytes(record) + OVERHEAD_BYTES
 
 
 def record_bytes(record: NewRecord) -> int:
     """Size of a record's key, value and headers in bytes."""
-    return validation.size_bytes(record.key, record.value, record.headers)
+    return validation.compute_size_bytes(record.key, record.value, record.headers)
 
 
 # Offset tracking: which offset may be committed while records complete out of order. Free of I/O.
@@ -158,7 +158,7 @@ class OffsetTracker:
         """Whether some record has been handled completely while a record with a lower offset has not."""
         return bool(self._finished)
 
-    def ranges(self) -> Iterator[tuple[int, int]]:
+    def iter_ranges(self) -> Iterator[tuple[int, int]]:
         """Yields the finished offsets above the commit position, as ranges (first, last + 1).
 
         Offsets without a record do not split a range.
@@ -323,7 +323,7 @@ class PartitionState:
         batch.state = self.tables.pop_writes()
         if self.deduplicator is not None and (digests := self.deduplicator.pop_writes()):
             batch.state = {**batch.state, (SEEN_TABLE, self.number): digests}
-            batch.size_bytes += rows_bytes(digests)
+            batch.size_bytes += compute_rows_bytes(digests)
         for partition in self.partitions:
             if metadata := partition.encode_metadata():
                 batch.metadata[partition.tp] = metadata
@@ -503,7 +503,7 @@ class Partition:
         unread = max(self.next_offset, self.position)
         inherited = [(max(first, unread), end) for first, end in self._finished_ranges if end > unread]
         texts = (
-            offset_metadata.encode(self.position, itertools.chain(self.watermark.ranges(), inherited)),
+            offset_metadata.encode(self.position, itertools.chain(self.watermark.iter_ranges(), inherited)),
             offset_metadata.encode_attempts(self.position, self.attempts),
         )
         return ";".join(filter(None, texts))
@@ -547,7 +547,7 @@ class Partition:
         self.highest = -1
 
 
-def backlog_size_bytes(record: Record) -> int:
+def estimate_backlog_bytes(record: Record) -> int:
     """Size of a record in the backlog: the bytes of its value and an estimate of the rest."""
     value = record.value
     return RECORD_BYTES if value is None else len(value) + RECORD_BYTES

@@ -29,7 +29,7 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import dead_letters, decoder, queues, retry
 from sixfold.worker.committer import Committer
 from sixfold.worker.executor import HandlerExecutor, WorkerSlot
-from sixfold.worker.partition import OutputValidator, Partition, counted_bytes
+from sixfold.worker.partition import OutputValidator, Partition, compute_record_bytes
 from sixfold.worker.retry import BreakerState, CircuitBreaker
 from sixfold.worker.settings import WorkerSettings
 
@@ -66,7 +66,7 @@ def to_attempt_error(slot: WorkerSlot, error: BaseException) -> BaseException:
     """Returns the error with which an attempt failed. Raises `error` if it cancels the slot's task, not only the call."""
     if isinstance(error, asyncio.CancelledError) and slot.cancelled:
         raise error
-    return retry.error_from_exit(error) if isinstance(error, SystemExit) else error
+    return retry.to_handler_exited_error(error) if isinstance(error, SystemExit) else error
 
 
 class Processor(abc.ABC):
@@ -187,7 +187,7 @@ class Processor(abc.ABC):
             partition.deduplicator.add(digest, clocks.now_ms(self._process.clock))
         self._complete(partition, record, size_bytes)
 
-    def _breaker_open_until(self, now_s: float) -> float | None:
+    def _get_breaker_open_until(self, now_s: float) -> float | None:
         """When the circuit breaker allows the next call; None if it allows one now."""
         if self._circuit is None or self._circuit.may_call(now_s):
             return None
@@ -196,14 +196,14 @@ class Processor(abc.ABC):
     def _check_age(self, record: Record) -> None:
         """Raises ExpiredError if the record is older than the function's retry setting `age_max_s` allows."""
         if self._is_expired(record):
-            age_s, age_max_s = self._age_s(record), self._function.retry.age_max_s
+            age_s, age_max_s = self._compute_age_s(record), self._function.retry.age_max_s
             raise ExpiredError(f"the record is {age_s:.1f} s old, more than age_max_s={age_max_s:g}")
 
     def _is_expired(self, record: Record) -> bool:
         age_max_s = self._function.retry.age_max_s
-        return age_max_s is not None and self._age_s(record) > age_max_s
+        return age_max_s is not None and self._compute_age_s(record) > age_max_s
 
-    def _age_s(self, record: Record) -> float:
+    def _compute_age_s(self, record: Record) -> float:
         retried = self._unwrap_retry(record)
         # The age of a redriven record starts at its redrive, which was requested in spite of its age.
         since_ms = record.timestamp_ms if retried.redrives else retried.record.timestamp_ms
@@ -230,7 +230,7 @@ class Processor(abc.ABC):
                 offset=original.offset,
                 reason=reason,
             )
-        return retry.backoff_s(self._function.retry, 1, self._rng) if error.delay_s is None else error.delay_s
+        return retry.compute_backoff_s(self._function.retry, 1, self._rng) if error.delay_s is None else error.delay_s
 
     async def _is_duplicate(self, partition: Partition, digest: int | None) -> bool:
         """Whether an event with this digest was handled before. Only for delivery "effectively-once"."""
@@ -293,7 +293,7 @@ class Processor(abc.ABC):
         Returns the time of the next attempt if the record's queue must wait for it. Raises `error` if the function must
         stop.
         """
-        age_s = self._age_s(item.record)
+        age_s = self._compute_age_s(item.record)
         decision = retry.decide_after_attempt(self._function.retry, attempt, error, now_s, self._rng, age_s=age_s)
         return self._apply_decision(decision, item, attempt, error, now_s)
 
@@ -325,7 +325,7 @@ class Processor(abc.ABC):
                     timespec="seconds"
                 ),
                 reason=retry.describe(error),
-                where=tracebacks.user_code_location(error),
+                where=tracebacks.locate_user_code(error),
             )
             return None if self._function.uses_retry_topic else decision
         assert isinstance(decision, retry.SendToDeadLetters)
@@ -353,15 +353,15 @@ class Processor(abc.ABC):
         original = self._get_original(record)
         due_ms = clocks.now_ms(self._process.clock) + round(wait_s * 1000)
         retried = self._unwrap_retry(record)._replace(attempt=attempt)
-        partitions = self._outputs.partition_count(self._function.retry_topic)
+        partitions = self._outputs.get_partition_count(self._function.retry_topic)
         timer = retry.create_retry_timer(self._function, retried, due_ms=due_ms, partitions=partitions)
-        rows = timers.to_writes(record.partition, {retry.timer_name(original): timer})
-        row_bytes = validation.oversized_row_bytes(rows[timers.TABLE, record.partition], ROW_BYTES_MAX)
+        rows = timers.to_writes(record.partition, {retry.format_timer_name(original): timer})
+        row_bytes = validation.find_oversized_row_bytes(rows[timers.TABLE, record.partition], ROW_BYTES_MAX)
         if row_bytes is not None:
             reason = f"too large to store for a retry ({row_bytes} bytes, limit {ROW_BYTES_MAX})"
             self._send_to_dead_letters(item, attempt - 1, error, f"{reason}: {retry.describe(error)}")
             return
-        size = counted_bytes(timer.record())
+        size = compute_record_bytes(timer.record())
         partition.add_output((), rows, size)
         self._complete(partition, record, size)
 
@@ -396,7 +396,7 @@ class Processor(abc.ABC):
         if self._function.replies:
             reply = request_reply.build_failure_reply(original, self._function.name, error, self._process.clock)
             outputs += [reply] if reply is not None else []
-        location = tracebacks.user_code_location(error)
+        location = tracebacks.locate_user_code(error)
 
         def on_stored() -> None:
             self._counters.dead_letters += 1
@@ -412,6 +412,6 @@ class Processor(abc.ABC):
                 where=location,
             )
 
-        size = sum(map(counted_bytes, outputs))
+        size = sum(map(compute_record_bytes, outputs))
         partition.add_output(outputs, {}, size, on_stored)
         self._complete(partition, record, size)

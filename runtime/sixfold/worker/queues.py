@@ -22,7 +22,7 @@ from typing import NamedTuple
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
 from sixfold.functions import Batch, Ordering
-from sixfold.worker.partition import Partition, PartitionState, backlog_size_bytes
+from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 
 QUEUES_PER_SLOT = 16
 """Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
@@ -127,7 +127,7 @@ class QueueSet:
                     queue = self._isolated[key]
                 queue.items.append(QueuedRecord(record, partition))
                 if self._batch is not None:
-                    queue.bytes += backlog_size_bytes(record)
+                    queue.bytes += estimate_backlog_bytes(record)
                 self._wake(queue)
             return
         queue = self._shared
@@ -135,7 +135,7 @@ class QueueSet:
             queue = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
         queue.items.extend([QueuedRecord(record, partition) for record in records])
         if self._batch is not None:
-            queue.bytes += sum(map(backlog_size_bytes, records))
+            queue.bytes += sum(map(estimate_backlog_bytes, records))
         self._wake(queue)
 
     @property
@@ -177,7 +177,7 @@ class QueueSet:
         items = queue.items
         bytes_max = self._batch.bytes_max
         while items and len(batch) < count:
-            record_bytes = backlog_size_bytes(items[0].record)
+            record_bytes = estimate_backlog_bytes(items[0].record)
             if batch and size + record_bytes > bytes_max:
                 break
             size += record_bytes
@@ -229,7 +229,7 @@ class QueueSet:
         """Puts `items`, which were taken from a queue, back at the front of `queue`."""
         queue.items.extendleft(reversed(items))
         if self._batch is not None:
-            queue.bytes += sum(backlog_size_bytes(record) for record, _ in items)
+            queue.bytes += sum(estimate_backlog_bytes(record) for record, _ in items)
 
     def remove(self, partition: Partition) -> None:
         """Removes the queue of a revoked partition. Its records in shared queues are skipped later."""
@@ -276,7 +276,7 @@ class DelayedQueues:
     def __len__(self) -> int:
         return len(self._waits)
 
-    def due_s(self) -> tuple[float, ...]:
+    def list_due_times_s(self) -> tuple[float, ...]:
         """The times at which the delays of the waiting queues end, in seconds of the monotonic clock."""
         return tuple(due_s for due_s, _ in self._waits.values())
 
@@ -302,9 +302,9 @@ class DelayedQueues:
                 del self._waits[queue]
                 self._release(queue)
 
-    def queues(self) -> list[RecordQueue]:
+    def list_queues(self) -> list[RecordQueue]:
         return list(self._waits)
 
-    def tasks(self) -> list[asyncio.Task[None]]:
+    def list_tasks(self) -> list[asyncio.Task[None]]:
         """Returns the asyncio tasks that wait for the queues' delays to end, so that the caller can cancel them."""
         return [task for _, task in self._waits.values()]

@@ -43,7 +43,7 @@ class RecordProcessor(Processor):
             attempt = partition.attempts.get(record.offset, 0) + 1
             if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
-            elif (open_until_s := self._breaker_open_until(now_s)) is not None:
+            elif (open_until_s := self._get_breaker_open_until(now_s)) is not None:
                 may_continue = self._postpone_record(queue, item, open_until_s)
             elif attempt > self._function.retry.attempts_max:
                 records_left -= 1
@@ -132,7 +132,7 @@ class RecordProcessor(Processor):
 
     async def _call_in_span(self, spans: tracing.Tracing, slot: WorkerSlot, event: Any, effects: Effects) -> Any:
         """Calls the handler in a new tracing span. The events that it emits join that trace."""
-        system = tracing.messaging_system(self._process.bus_url)
+        system = tracing.get_messaging_system(self._process.bus_url)
         with spans.process_span(
             effects.record, effects.attributes, attempt=effects.attempt, group=self._function.name, system=system
         ) as traceparent:

@@ -68,7 +68,7 @@ def to_retry_record(function: AnyFunction, retried: RetriedRecord, partition: in
     )
 
 
-def timer_name(record: Record) -> str:
+def format_timer_name(record: Record) -> str:
     """Returns the name for the timer that later publishes `record` to the retry topic.
 
     Each record has its own name. So if a record is delivered again, its new timer replaces its old one.
@@ -213,7 +213,7 @@ class HandlerExitedError(errors.TemporaryError):
     """A handler called `sys.exit`. This ends only the attempt, not the process."""
 
 
-def error_from_exit(error: SystemExit) -> HandlerExitedError:
+def to_handler_exited_error(error: SystemExit) -> HandlerExitedError:
     """Converts a handler's SystemExit to a failed attempt."""
     return HandlerExitedError(f"the handler called sys.exit({error.code!r})").with_traceback(error.__traceback__)
 
@@ -328,7 +328,7 @@ def decide_after_attempt(
         return SplitBatch(now_s) if bisect else SendToDeadLetters(describe(error))
     if attempt >= retry.attempts_max and not bisect:
         return SendToDeadLetters(f"attempt {attempt} of {retry.attempts_max} failed: {describe(error)}")
-    wait_s = backoff_s(retry, attempt, rng)
+    wait_s = compute_backoff_s(retry, attempt, rng)
     if isinstance(error, errors.TemporaryError) and error.delay_s is not None:
         wait_s = max(wait_s, error.delay_s)
     if bisect:
@@ -340,14 +340,14 @@ def decide_after_attempt(
     return RetryAt(now_s + wait_s, attempt + 1)
 
 
-def backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:
+def compute_backoff_s(retry: Retry, attempt: int, rng: random.Random) -> float:
     """Returns the seconds to wait after failed attempt number `attempt`: exponential backoff with jitter.
 
-    The wait starts at `retry.backoff_s` and doubles with each attempt, up to `retry.backoff_max_s`. Then the jitter is
+    The wait starts at `retry.compute_backoff_s` and doubles with each attempt, up to `retry.backoff_max_s`. Then the jitter is
     applied.
     """
     jitter = (1 - retry.jitter, 1 + retry.jitter)
-    return Backoff(retry.backoff_s, retry.backoff_max_s, rng=rng, jitter=jitter).delay_s(attempt)
+    return Backoff(retry.backoff_s, retry.backoff_max_s, rng=rng, jitter=jitter).compute_delay_s(attempt)
 
 
 def describe(error: BaseException) -> str:

@@ -88,11 +88,11 @@ async def _watch(worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, s
     watchdog = Watchdog()
     while True:
         await clock.sleep(settings.stuck_s / STUCK_CHECKS)
-        symptom = watchdog.check(worker.snapshot())
+        symptom = watchdog.check(worker.take_snapshot())
         if not symptom or stopping.is_set():
             continue
         lag, is_bus_responding = await worker.count_unread()
-        snapshot = worker.snapshot()
+        snapshot = worker.take_snapshot()
         if watchdog.confirm(lag=lag, is_bus_responding=is_bus_responding) and not stopping.is_set():
             raise StuckError(
                 f"{worker.function.name} is stuck: {symptom}, for {settings.stuck_s:g} s or more, although the bus "
@@ -172,7 +172,7 @@ class LoopMonitor:
             (started_s, run, slot)
             for run in self._runners
             if run.worker is not None
-            for started_s, slot in run.worker.calls()
+            for started_s, slot in run.worker.list_calls()
         ]
         blocking = [call for call in calls if call[2].task is task]
         if task is not None and calls and not blocking:
@@ -180,12 +180,12 @@ class LoopMonitor:
             blocking = [min(calls, key=lambda call: call[0] + call[1].function.timeout_s)]
         for started_s, run, slot in blocking:
             function, since_s = run.function, now_s - started_s
-            in_flight = [] if run.journal is None else run.journal.in_flight(slot.number)
+            in_flight = [] if run.journal is None else run.journal.read_in_flight(slot.number)
             log = structlog.get_logger().bind(
                 function=function.name,
                 record=":".join(map(str, (*in_flight[0].partition, in_flight[0].offset))) if in_flight else "",
                 for_s=round(since_s, 1),
-                where=tracebacks.running_user_code(self._loop_thread),
+                where=tracebacks.locate_running_user_code(self._loop_thread),
             )
             if since_s > function.timeout_s + BLOCKED_S:
                 log.error(
@@ -226,7 +226,7 @@ class Reporter:
     ) -> None:
         self._process = process
         # Each zone has processes with the same names.
-        self._name = f"{process.name}@{zones.name()}" if zones.name() else process.name
+        self._name = f"{process.name}@{zones.get_name()}" if zones.get_name() else process.name
         self._counters = counters
         self._refresh = refresh
         self._counts = counts
@@ -311,7 +311,7 @@ async def run_functions(
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
     tune_gc()
-    settings = settings.shared_by(len(functions))
+    settings = settings.divide_among(len(functions))
     function_runners = [FunctionRunner(function, process, settings=settings) for function in functions]
     running_functions = await process.resources.get(RunningFunctions)
     for run in function_runners:
@@ -342,7 +342,7 @@ async def create_topics(bus: Bus, functions: Sequence[AnyFunction], declared: It
     Existing topics are not changed.
     """
     existing = await bus.topics()
-    required = topics.required_topics(functions, {spec.name: spec for spec in declared}, existing)
+    required = topics.collect_required_topics(functions, {spec.name: spec for spec in declared}, existing)
     missing = [spec for name, spec in required.items() if name not in existing]
     if missing:
         await bus.create_topics(missing)
@@ -430,7 +430,7 @@ class FunctionRunner:
                     self.function,
                     self._process,
                     topics=topics,
-                    from_beginning=self._topics_created_since_start(topics),
+                    from_beginning=self._filter_new_topics(topics),
                     counters=self.counters,
                     settings=self._settings,
                     rng=self._rng,
@@ -452,7 +452,7 @@ class FunctionRunner:
             except Exception as error:
                 self.crash = error
                 crashes = 1 if clock.monotonic() - started_s >= HEALTHY_S else crashes + 1
-                wait_s = Backoff(self._restart_s, RESTART_DELAY_MAX_S).delay_s(crashes)
+                wait_s = Backoff(self._restart_s, RESTART_DELAY_MAX_S).compute_delay_s(crashes)
                 self.counters.restarts += 1
                 unexpected = not isinstance(error, BusError)
                 if isinstance(error, StuckError):
@@ -470,7 +470,7 @@ class FunctionRunner:
                 self._on_change()
                 await _sleep(clock.sleep(wait_s), stopping)
 
-    def _topics_created_since_start(self, topics: Sequence[str]) -> Sequence[str]:
+    def _filter_new_topics(self, topics: Sequence[str]) -> Sequence[str]:
         """Returns those of `topics` that were created after the function started.
 
         Returns an empty sequence unless the function is set to start reading at the latest offset.
@@ -490,7 +490,7 @@ class FunctionRunner:
             topics = await self._process.require_bus().topics()
             if self._existing is None:
                 self._existing = frozenset(topics)
-            sources = self.function.sources_among(topics)
+            sources = self.function.resolve_sources(topics)
             missing = sorted(set(sources) - topics.keys())
             if sources and not missing:
                 return sources

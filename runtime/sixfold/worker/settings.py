@@ -39,7 +39,7 @@ class DrainTimeouts(NamedTuple):
     """Time for the commit of finished records."""
 
     @classmethod
-    def within(cls, handlers_s: float) -> DrainTimeouts:
+    def from_handler_timeout(cls, handlers_s: float) -> DrainTimeouts:
         """Computes the timeouts of all shutdown steps from `handlers_s`, the time that handlers get to finish."""
         return cls(handlers_s, handlers_s / 10, handlers_s / 10 + 1)
 
@@ -115,7 +115,7 @@ class WorkerSettings:
     """The worker is restarted after this many commits in a row were fenced although the bus reports its partitions as
     assigned."""
 
-    def for_batches(self, batch: Batch, batch_count: int, *, by_partition: bool) -> WorkerSettings:
+    def fit_to_batches(self, batch: Batch, batch_count: int, *, by_partition: bool) -> WorkerSettings:
         """Returns a copy of these settings, with limits that are large enough to fill a batch handler's batches.
 
         `batch_count` is the number of full batches that the backlog of fetched records must hold. With `by_partition`,
@@ -129,7 +129,7 @@ class WorkerSettings:
             backlog_bytes_max=max(self.backlog_bytes_max, batch.bytes_max * batch_count),
         )
 
-    def shared_by(self, functions: int) -> WorkerSettings:
+    def divide_among(self, functions: int) -> WorkerSettings:
         """Returns a copy of the settings for a process that runs `functions` functions.
 
         A function that has no outputs waits a little before it commits its offsets. This wait grows with the number of
@@ -144,16 +144,16 @@ class WorkerSettings:
 
         `empty_fetches` is the number of fetches in a row that returned no record.
         """
-        return Backoff(self.fetch_wait_s, self.idle_wait_s).delay_s(empty_fetches + 1)
+        return Backoff(self.fetch_wait_s, self.idle_wait_s).compute_delay_s(empty_fetches + 1)
 
-    def bus_delay_s(self, failures: int) -> float:
+    def compute_bus_delay_s(self, failures: int) -> float:
         """Returns the seconds to wait after `failures` consecutive calls to the bus have failed."""
-        return Backoff(self.bus_backoff_s, self.bus_backoff_max_s).delay_s(failures)
+        return Backoff(self.bus_backoff_s, self.bus_backoff_max_s).compute_delay_s(failures)
 
     @property
     def stop_s(self) -> float:
         """Maximum time from the stop request until the worker has released all partitions."""
-        return sum(DrainTimeouts.within(self.drain_s))
+        return sum(DrainTimeouts.from_handler_timeout(self.drain_s))
 
 
 def read_settings(environ: Mapping[str, str]) -> WorkerSettings:

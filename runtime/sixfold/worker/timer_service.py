@@ -14,7 +14,7 @@ from sixfold.functions import AnyFunction
 from sixfold.state import timers
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
-from sixfold.worker.partition import Partition, PartitionState, counted_bytes, rows_bytes
+from sixfold.worker.partition import Partition, PartitionState, compute_record_bytes, compute_rows_bytes
 from sixfold_events import cloudevents
 from sixfold_events.types.system import ScheduleFired
 
@@ -66,16 +66,16 @@ class TimerService:
     @property
     def is_overdue(self) -> bool:
         """Whether a timer is due and not published yet."""
-        next_ms = self._next_ms()
+        next_ms = self._find_next_due_ms()
         return next_ms is not None and next_ms <= clocks.now_ms(self._clock)
 
-    def retries_s(self) -> list[float]:
+    def list_retry_times_s(self) -> list[float]:
         """Returns the times at which failed records will be retried, in seconds of the monotonic clock."""
         offset_s = self._clock.monotonic() - clocks.now_ms(self._clock) / 1000
         topic = self._function.retry_topic  # only retries use this topic
         return [
             timer.due_ms / 1000 + offset_s
-            for state in self._states()
+            for state in self._list_states()
             for timer in state.timers.all()
             if timer.topic == topic
         ]
@@ -84,7 +84,7 @@ class TimerService:
         """Publishes due timers until cancelled."""
         while True:
             self._changed.clear()
-            next_ms = self._next_ms()
+            next_ms = self._find_next_due_ms()
             now_ms = clocks.now_ms(self._clock)
             if next_ms is not None and next_ms <= now_ms:
                 self._fire(now_ms)
@@ -98,7 +98,7 @@ class TimerService:
                 for wait in waits:
                     wait.cancel()
 
-    def _states(self) -> list[PartitionState]:
+    def _list_states(self) -> list[PartitionState]:
         """Returns the state of each partition whose timers this worker may fire.
 
         Partitions that the worker is handing over to another worker are left out.
@@ -106,12 +106,12 @@ class TimerService:
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
         return [state for state in states if all(sibling.accepting for sibling in state.partitions)]
 
-    def _next_ms(self) -> int | None:
-        times = [state.timers.next_ms for state in self._states()]
+    def _find_next_due_ms(self) -> int | None:
+        times = [state.timers.next_ms for state in self._list_states()]
         return min((time for time in times if time is not None), default=None)
 
     def _fire(self, now_ms: int) -> None:
-        for state in self._states():
+        for state in self._list_states():
             partition = next(sibling for sibling in state.partitions if sibling.accepting)
             for key, timer in state.timers.pop_due(now_ms):
                 next_timer = None
@@ -125,7 +125,7 @@ class TimerService:
         self, partition: Partition, outputs: list[NewRecord], name: str, timer: timers.Timer | None
     ) -> None:
         rows = timers.to_writes(partition.state.number, {name: timer})
-        size = sum(map(counted_bytes, outputs)) + sum(map(rows_bytes, rows.values()))
+        size = sum(map(compute_record_bytes, outputs)) + sum(map(compute_rows_bytes, rows.values()))
         partition.add_output(outputs, rows, size)
         self._counters.emitted += len(outputs)
         self._committer.add(partition, size, records=0)
@@ -134,14 +134,14 @@ class TimerService:
         """Returns the timer for a scheduled function's first run after `after_ms`; None if there is no further run."""
         name, topic = self._function.name, topics.TICKS.name
         try:
-            due_ms = every.next_ms(after_ms)
+            due_ms = every.compute_next_ms(after_ms)
         except schedule.ScheduleError as error:
             structlog.get_logger().error(
                 "the schedule has no further tick", action="tick.none", function=name, reason=str(error)
             )
             return None
         attributes = cloudevents.Attributes(
-            id=cloudevents.deterministic_id(name, cloudevents.source_key(topic, 0, due_ms), 0),
+            id=cloudevents.derive_event_id(name, cloudevents.build_source_key(topic, 0, due_ms), 0),
             type=ScheduleFired.__event__.type,
             source=f"/functions/{name}",
             time_ms=due_ms,

@@ -160,7 +160,9 @@ class Worker:
             settings = dataclasses.replace(settings, backlog_records_max=backlog)
         if function.batch is not None:
             batch_count = function.concurrency + 1  # one batch that each slot handles, and one that fills up
-            settings = settings.for_batches(function.batch, batch_count, by_partition=function.ordering == "partition")
+            settings = settings.fit_to_batches(
+                function.batch, batch_count, by_partition=function.ordering == "partition"
+            )
         bus = process.require_bus()
         if supports_static_membership(bus.url):  # Kafka: only a fetch reports errors of the group
             settings = dataclasses.replace(settings, idle_wait_s=settings.fetch_wait_s)
@@ -271,18 +273,20 @@ class Worker:
         """
         while True:
             # All functions of the process do this at the same moment, so that they can share the response.
-            await self._bus_clock.sleep(clocks.until_tick_s(self._bus_clock.monotonic(), self._settings.topics_s))
+            await self._bus_clock.sleep(
+                clocks.compute_tick_delay_s(self._bus_clock.monotonic(), self._settings.topics_s)
+            )
             with contextlib.suppress(BusUnavailableError):
-                if self.function.sources_among(await self._bus.topics()) != self.topics:
+                if self.function.resolve_sources(await self._bus.topics()) != self.topics:
                     return
 
-    def activity(self) -> Activity:
+    def get_activity(self) -> Activity:
         """What the worker is doing now."""
         joining = not self._joined and not self._fetcher.started
         busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
-        return Activity(busy, (*self._dispatcher.due_s(), *self._timer_service.retries_s()))
+        return Activity(busy, (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s()))
 
-    def snapshot(self) -> ProgressSnapshot:
+    def take_snapshot(self) -> ProgressSnapshot:
         """Returns a snapshot of the worker's progress, from which the watchdog decides whether the worker is stuck."""
         counters, partitions = self.counters, self._fetcher.partitions.values()
         return ProgressSnapshot(
@@ -317,7 +321,7 @@ class Worker:
         # Not the lag itself: records of an open transaction cannot be read yet.
         return sum(max(0, end - self._consumer.position(tp)) for tp, end in ends.items() if tp in assignment), True
 
-    def backlog(self) -> dict[TopicPartition, int]:
+    def count_backlog(self) -> dict[TopicPartition, int]:
         """Number of fetched, unfinished records by partition."""
         return {tp: partition.backlog_records for tp, partition in self._fetcher.partitions.items()}
 
@@ -326,12 +330,12 @@ class Worker:
         self.counters.running = self._dispatcher.running
         self.counters.breaker = self._dispatcher.breaker
         self.counters.standby_lag = self._consumer.standby_lag
-        self.counters.retrying = self._dispatcher.retrying + len(self._timer_service.retries_s())
+        self.counters.retrying = self._dispatcher.retrying + len(self._timer_service.list_retry_times_s())
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         """Starts to handle newly assigned partitions. The bus calls this during a rebalance."""
         bases = {tp: self._consumer.position(tp) for tp in partitions}
-        numbers = {} if self._journal is None else self._journal.numbers(partitions)
+        numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
         assigned = []
         for tp, base in bases.items():
             metadata = await self._consumer.metadata(tp)
@@ -374,9 +378,9 @@ class Worker:
             attempt=max(attempts.values()),
         )
 
-    def calls(self) -> Sequence[tuple[float, WorkerSlot]]:
+    def list_calls(self) -> Sequence[tuple[float, WorkerSlot]]:
         """The running calls of the handler, each with its start time."""
-        return self._dispatcher.calls()
+        return self._dispatcher.list_calls()
 
     def _get_or_create_state(self, number: int) -> PartitionState:
         """Returns the state that partition `number` of all input topics shares. Creates the state if necessary."""
@@ -420,7 +424,7 @@ class Worker:
 
     async def _drain(self, partitions: Iterable[Partition], within_s: float) -> None:
         """Waits up to `within_s` for running handlers of `partitions`, cancels the rest, and commits."""
-        draining, deadlines = list(partitions), DrainTimeouts.within(within_s)
+        draining, deadlines = list(partitions), DrainTimeouts.from_handler_timeout(within_s)
         for partition in draining:
             self._dispatcher.begin_revoke(partition)
         if not await self._dispatcher.drain(draining, deadlines.handlers_s):

@@ -83,7 +83,7 @@ async def test_invalid_repository_name_is_recorded_only_as_rejected(system: Syst
 
 
 async def test_lock_of_a_deployment_group_excludes_other_processes(system: System) -> None:
-    async with Locks(system.process).group("id"):
+    async with Locks(system.process).lock_group("id"):
         [path] = (system.process.data_dir / "deploy.locks").iterdir()
         with pytest.raises(LockHeldError):
             FileLock(path).acquire()

@@ -268,7 +268,7 @@ async def test_a_push_and_a_repack_during_the_backup_leave_a_whole_repository_wi
     assert len(commits) == 3
     restored = GitRepositories(target := await system.run_restore())
     await git("-C", str(restored.path("web")), "fsck", "--full")
-    head = restored.refs("web")["refs/heads/main"]
+    head = restored.list_refs("web")["refs/heads/main"]
     assert head in commits[1:]
     async with open_bus(data_dir=target) as bus:
         await PushEventPublisher(restored, bus, system.clock).sweep()  # as the gateway does at its start
@@ -334,7 +334,9 @@ async def test_a_destroyed_domain_key_leaves_the_store_and_old_seconds_get_the_k
     assert await state_then() == ([1, 2], b"under epoch 2", [])
     root_key.edit(system.data_dir, lambda root, clear: (file_format.without_old_epochs(root), clear))
     await system.step()
-    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.file_path(system.data_dir).read_bytes()]
+    assert [path.read_bytes() for path in system.objects("roots")] == [
+        root_key.get_file_path(system.data_dir).read_bytes()
+    ]
     assert await state_then() == ([2], b"under epoch 2", [])
 
 
@@ -365,7 +367,7 @@ async def test_going_back_in_time_costs_no_later_restore_a_key(system: System, p
 
 
 async def test_an_unprotected_root_key_never_reaches_the_store(system: System) -> None:
-    root_key.file_path(system.data_dir).unlink()
+    root_key.get_file_path(system.data_dir).unlink()
     root_key.create(system.data_dir)
     assert not await system.backup.step()
     assert "kms rotate-root" in settings.read_status(system.data_dir).problem
@@ -420,10 +422,10 @@ async def test_a_second_writer_is_noticed_and_a_restored_system_takes_over(syste
             assert "another system" in system.backup.status.problem
         latest_ms = await successor.step()
     assert not (await restore.verify(system.open_backup())).findings
-    [age] = await metrics.samples(system.process)
+    [age] = await metrics.collect_samples(system.process)
     assert age.value >= (latest_ms - last_own_ms) / 1000 >= 60, "the age of the backup that stopped grows"
     system.clock.ahead_s -= DAY_S
-    assert (await metrics.samples(system.process))[0].value > 60, "also if the clock is set back"
+    assert (await metrics.collect_samples(system.process))[0].value > 60, "also if the clock is set back"
 
 
 async def test_a_restored_directory_that_starts_late_leaves_the_newer_root_key_in_the_store(system: System) -> None:
@@ -434,7 +436,9 @@ async def test_a_restored_directory_that_starts_late_leaves_the_newer_root_key_i
     async with running(late, system.store, system.clock) as other:
         assert not await other.backup.step()
         assert "another system" in other.backup.status.problem
-    assert [path.read_bytes() for path in system.objects("roots")] == [root_key.file_path(system.data_dir).read_bytes()]
+    assert [path.read_bytes() for path in system.objects("roots")] == [
+        root_key.get_file_path(system.data_dir).read_bytes()
+    ]
 
 
 @pytest.mark.parametrize("is_stored", [False, True])

@@ -37,7 +37,7 @@ async def system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 def open_current_backup(data_dir: Path) -> archive.Archive:
     """The volume's backup, where its services would look for it."""
-    return sample_backups.open_archive(object_store.open_store(client.backup_urls(data_dir)[-1]), volume=NAME)
+    return sample_backups.open_archive(object_store.open_store(client.list_backup_urls(data_dir)[-1]), volume=NAME)
 
 
 def states(data_dir: Path) -> list[bytes]:
@@ -79,7 +79,7 @@ async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_ho
     await system.step()
     verified = await restore.verify(system.open_backup())
     assert (verified.volumes, verified.findings) == ([NAME], [])
-    assert system.backup.status.warnings == verified.warnings == volumes.unencrypted_warning([NAME])
+    assert system.backup.status.warnings == verified.warnings == volumes.format_unencrypted_warning([NAME])
     shutil.rmtree(system.data_dir / "backups")
     target = await system.run_restore()
     async with in_process_cluster.running(target, name=NAME) as volume:

@@ -103,7 +103,7 @@ class System:
 
     async def start_agent(self, instance: str, fleet: str = "production", *, local: bool = False) -> None:
         """Start the agent as a process of its own and wait until it is ready: a `local` one as `sixfold up` does."""
-        address = registration.loopback_address(self.data_dir, instance)
+        address = registration.assign_loopback_address(self.data_dir, instance)
         credential = await registration.register(self.process, instance, fleet=fleet, tags={ADDRESS_TAG: address})
         # fmt: off
         command = [

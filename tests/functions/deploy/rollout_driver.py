@@ -99,16 +99,18 @@ class World:
 
     def prepare(self, spec: DeploymentSpec) -> None:
         prepared = events.DeploymentPrepared(group_id="g", deployment_id=spec.deployment_id, artifact=spec.artifact)
-        group_settings = plan.effective_settings(self.settings, spec)
+        group_settings = plan.resolve_settings(self.settings, spec)
         try:
             config = plan.resolve_config(spec.config or group_settings.config_name, self.configs)
-            outline = plan.outline(group_settings, spec, config)
+            outline = plan.build_outline(group_settings, spec, config)
             if not any(not spec.only or instance in spec.only for instance in self.zones):
                 raise plan.PlanError("NO_INSTANCES", "none")
             if plan.is_blue_green(group_settings, spec):
-                planned = plan.blue_green(outline, group_settings, config, list(self.zones), GREEN, NEW_FLEET)
+                planned = plan.add_blue_green_phases(
+                    outline, group_settings, config, list(self.zones), GREEN, NEW_FLEET
+                )
             else:
-                planned = plan.in_place(outline, group_settings, spec, config, self.zones)
+                planned = plan.add_in_place_phases(outline, group_settings, spec, config, self.zones)
             self.send(msgspec.structs.replace(prepared, plan=planned))
         except plan.PlanError as error:
             self.send(msgspec.structs.replace(prepared, error_code=error.code, problem=str(error)))

@@ -54,7 +54,7 @@ def run_alarm_command(cloud: Cloud, *args: str) -> Any:
 
 def get_stop_reason(cloud: Cloud, *names: str, ignore_errors: bool = False) -> str:
     reason: str = cloud.loop.call(
-        lambda: alarms.reason_to_stop(cloud.system.process, names, ignore_errors=ignore_errors)
+        lambda: alarms.find_reason_to_stop(cloud.system.process, names, ignore_errors=ignore_errors)
     )
     return reason
 
@@ -94,7 +94,7 @@ def test_a_query_to_an_unresponsive_server_times_out(cloud: Cloud, monkeypatch: 
 @pytest.mark.parametrize(("age_s", "checks"), [(10, 1), (60, 0)])
 async def test_checks_that_have_piled_up_are_skipped(age_s: int, checks: int) -> None:
     ctx = mock.Mock(clock=mock.Mock(now=lambda: age_s), record=mock.Mock(timestamp_ms=0))
-    with mock.patch.object(alarms, "reason_to_stop", return_value="") as check:
+    with mock.patch.object(alarms, "find_reason_to_stop", return_value="") as check:
         await handlers.task(AlarmCheckRequested(group_id="g", deployment_id="d", alarms=[], ignore_errors=True), ctx)
     assert check.call_count == checks
 

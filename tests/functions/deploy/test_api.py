@@ -42,7 +42,7 @@ def group(cloud: Cloud) -> dict[str, str]:
 
 
 def read_stored_group(cloud: Cloud, names: dict[str, str]) -> Json:
-    group = cloud.loop.call(catalog.read, cloud.system.process).group(*names.values())
+    group = cloud.loop.call(catalog.read, cloud.system.process).find_group(*names.values())
     assert group is not None
     return dict(json.loads(msgspec.json.encode(group)))
 
@@ -260,7 +260,7 @@ def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_depl
     cloud.api.delete_application(applicationName=names["applicationName"])
     for deployment_id in (running, urgent):
         assert "group was deleted" in cloud.wait_for_status(deployment_id, "Stopped")["deploymentStatusMessages"][0]
-    assert cloud.loop.call(catalog.read, cloud.system.process).application(names["applicationName"]) is None
+    assert cloud.loop.call(catalog.read, cloud.system.process).find_application(names["applicationName"]) is None
 
 
 def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(

@@ -88,7 +88,7 @@ async def test_every_changing_command_leaves_one_audit_record_without_secrets(sy
     await system.deploy("ended", hooks(AfterInstall="true"), group="without-instances")
     revision = write_files(tmp_path / "web", hooks(AfterInstall="true"))
     for command, arguments, action, is_accepted in CHANGING:
-        newest = (await client.read_history(system.process)).newest_first()[0].deployment_id
+        newest = (await client.read_history(system.process)).list_newest_first()[0].deployment_id
         line = f"deploy {command} {arguments}".format(revision=revision, deployment=newest, ended="ended")
         earlier = await system.events(IamCallRecorded)
         completed = await asyncio.to_thread(sixfold.run, *shlex.split(line), text="secret")

@@ -215,7 +215,7 @@ async def test_an_operator_registers_an_instance_and_moves_it_to_another_fleet(s
     summary = await run_json(system, "register", "m-1", "--fleet", "staging", "--tag", "Zone=a")
     token = credentials.read_token(Path(summary["credential"]))
     assert "is in fleet payroll" in " ".join((await run_ok(system, "register", "m-1", "--fleet", "payroll")).split())
-    assert credentials.read_token(registration.local_credential(system.data_dir, "m-1")) == token
+    assert credentials.read_token(registration.ensure_local_credential(system.data_dir, "m-1")) == token
     instance = (await catalog.read(system.process)).instances["m-1"]
     assert (instance.fleet, instance.zone) == ("payroll", "a")
 

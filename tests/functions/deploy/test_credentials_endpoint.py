@@ -177,7 +177,7 @@ async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_
         credentials_endpoint.serve_credentials(directory, Connection(settings), clock) as endpoint,
         httpx.AsyncClient(trust_env=False, timeout=30) as http,
     ):
-        environment = endpoint.environment(None)
+        environment = endpoint.build_environment(None)
         headers = {"Authorization": read_token(environment)}
 
         async def request_credentials() -> httpx.Response:
@@ -223,7 +223,7 @@ async def test_a_script_of_another_user_reads_its_token_and_further_users_do_not
             return log.tail()
 
     async with credentials_endpoint.serve_credentials(agent.tokens, Connection(settings), ShiftedClock()) as endpoint:
-        environment = endpoint.environment(hook_script.resolve_user("read.sh", "nobody")[0])
+        environment = endpoint.build_environment(hook_script.resolve_user("read.sh", "nobody")[0])
         assert "[stdout]43" in await run(environment, "nobody")
         with pytest.raises(hook_script.ScriptError):
             await run(environment, "daemon")

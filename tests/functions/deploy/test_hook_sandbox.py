@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 from sixfold.errors import SixfoldError
 from sixfold_functions import sandbox
 from sixfold_functions.deploy.agent import hook_script
-from sixfold_functions.deploy.agent.service import instance_directory
+from sixfold_functions.deploy.agent.service import get_instance_directory
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
 
 pytestmark = pytest.mark.needs("bwrap")
@@ -41,7 +41,7 @@ def data_dir(user: str) -> Iterator[Path]:
         secrets = "credentials/bootstrap.token", "kms/root.key", "git/web.git/HEAD", "bus/log.db"
         write_files(directory, dict.fromkeys(secrets, SECRET))
         listening.bind(str(directory / "bus" / "bus.sock"))
-        StateDirectory(instance_directory(directory, "i-2")).create()
+        StateDirectory(get_instance_directory(directory, "i-2")).create()
         users.chown_tree(directory, user)
         yield directory
 
@@ -49,7 +49,7 @@ def data_dir(user: str) -> Iterator[Path]:
 def run_hook(data_dir: Path, script: str) -> str:
     """What `script` prints as a hook on i-1."""
     sandbox.unavailable_reason.cache_clear()
-    directory = StateDirectory(instance_directory(data_dir, "i-1"))
+    directory = StateDirectory(get_instance_directory(data_dir, "i-1"))
     directory.create()
     archive = write_files(directory.revision("group", "deployment") / "archive", {"hook.sh": f"#!/bin/sh\n{script}\n"})
     wrapper = hook_script.build_sandbox(data_dir, directory, archive, {})
@@ -62,7 +62,7 @@ def run_hook(data_dir: Path, script: str) -> str:
 def test_a_hook_sees_its_own_files_and_no_others(user: str, data_dir: Path) -> None:
     output = users.run_as(user, lambda: run_hook(data_dir, f"find {data_dir}; touch {data_dir}/made; cat /etc/shadow"))
     visible = {Path(line) for line in output.splitlines() if line.startswith("/")}
-    instance = instance_directory(data_dir, "i-1")
+    instance = get_instance_directory(data_dir, "i-1")
     own = [instance / name for name in ("root", "home", "tmp", "revisions/group/deployment/archive/hook.sh")]
     visible = {path for path in visible if instance / "tmp" not in path.parents}  # mount points of what lies in /tmp
     assert visible == {

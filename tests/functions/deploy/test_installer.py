@@ -12,7 +12,7 @@ from tests.functions.deploy.local_system import write_files
 from tests.support import users
 
 from sixfold_functions.deploy.agent import installer
-from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, safe_name
+from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec
 
 GROUP = "group-id"
@@ -196,8 +196,8 @@ def test_permissions_do_not_fall_on_what_a_link_on_the_instance_leads_to(
 
 @pytest.mark.parametrize("name", ["../x", "a/b", ".", "", "a" * 101, "ä"])
 def test_a_deployment_id_never_becomes_another_path(name: str) -> None:
-    assert len(safe_name(name)) == 64
-    assert "/" not in safe_name(name)
+    assert len(to_safe_name(name)) == 64
+    assert "/" not in to_safe_name(name)
 
 
 def test_a_pattern_of_many_stars_costs_no_more_than_its_length(directory: StateDirectory, tmp_path: Path) -> None:

@@ -143,7 +143,7 @@ async def test_an_object_in_s3_is_checked_by_version_etag_and_digest(
     assert await fetch(process, s3("gone"), artifact=artifact, sha256="0" * 64) == artifact, (
         "a rollback fetches nothing"
     )
-    assert sources.bundle_environment(json.dumps(pinned)) == {
+    assert sources.build_bundle_environment(json.dumps(pinned)) == {
         "BUNDLE_BUCKET": "releases",
         "BUNDLE_KEY": key,
         "BUNDLE_VERSION": good["VersionId"],
@@ -218,7 +218,7 @@ async def test_a_location_that_could_name_another_address_is_rejected(
     process: Process, servers: tuple[Server, Server], location: dict[str, Any]
 ) -> None:
     assert (await rejection(process, location)).startswith("INVALID_REVISION")
-    assert (servers[0].requests, sources.bundle_environment(json.dumps(location))) == ([], {})
+    assert (servers[0].requests, sources.build_bundle_environment(json.dumps(location))) == ([], {})
 
 
 async def test_an_artifact_is_read_once_but_must_exist_and_have_its_digest(process: Process) -> None:
@@ -238,7 +238,7 @@ async def test_a_repository_gets_its_own_token_or_its_owners_and_no_other_host_g
     api.response = 302, {"Location": f"{archives.url}/archive"}, b""
     sources.store_token(process.data_dir, "Acme", "of-the-owner\n")
     sources.store_token(process.data_dir, "acme/secret.web", "of-the-repository")
-    assert sources.token_names(process.data_dir) == ["acme", "acme/secret.web"]
+    assert sources.list_token_names(process.data_dir) == ["acme", "acme/secret.web"]
     assert {stat.S_IMODE(path.stat().st_mode) for path in process.objects.directory.parent.rglob("*.token")} == {0o600}
     for repository in ("acme/web", "ACME/secret.web", "other/web"):
         await fetch(process, github(repository))

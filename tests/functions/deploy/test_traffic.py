@@ -132,7 +132,7 @@ class Site:
 
     async def members(self) -> list[str]:
         deploy_catalog = await catalog.read(self.process)
-        group = deploy_catalog.group(self.name, self.name)
+        group = deploy_catalog.find_group(self.name, self.name)
         return [instance.name for instance in deploy_catalog.select_instances(group)] if group else []
 
     async def launched(self) -> list[str]:

@@ -30,7 +30,7 @@ class Git:
 
     def _credential(self) -> str:
         if self.helper:
-            url = system_file.gateway_url(self.data_dir) or "http://127.0.0.1:1"
+            url = system_file.read_gateway_url(self.data_dir) or "http://127.0.0.1:1"
             secret = self.data_dir / "credentials" / f"{self.access_key}.token"
             return f"credential.helper={credential_helper.build_helper_command(url, self.access_key, str(secret))}"
         token = self.data_dir / "credentials" / "bootstrap.token"

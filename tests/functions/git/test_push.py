@@ -60,7 +60,7 @@ async def test_a_repository_for_fast_forwards_only_rejects_forced_pushes_and_del
     for refspec, reason in (("+HEAD~1:main", "non-fast-forward"), (":other", "deletion prohibited")):
         with pytest.raises(GitFailedError, match=reason):
             await git("push", "origin", refspec, cwd=directory)
-    assert (list(repositories.refs("web").values()), len(await read_updates(bus))) == ([head, head], 2)
+    assert (list(repositories.list_refs("web").values()), len(await read_updates(bus))) == ([head, head], 2)
 
 
 async def test_a_name_that_leads_elsewhere_is_rejected(git: Git, url: str) -> None:
@@ -96,7 +96,7 @@ async def test_of_concurrent_pushes_to_a_branch_one_succeeds(
     pushes = [git("push", "origin", f"{head}:main", cwd=directory) for head in heads]
     results = await asyncio.gather(*pushes, return_exceptions=True)
     (winner,) = [head for head, result in zip(heads, results, strict=True) if isinstance(result, str)]
-    assert repositories.refs("web") == {"refs/heads/main": winner}
+    assert repositories.list_refs("web") == {"refs/heads/main": winner}
     assert (await read_updates(bus))[1:] == [("refs/heads/main", base, winner)]
     for result in results:
         assert isinstance(result, str) or re.search("rejected|failed to (push|update)", str(result))
@@ -116,7 +116,7 @@ async def test_a_broken_object_is_rejected(git: Git, directory: Path, repositori
     evil = commit(local, write(local, "tree", entry(b".git", b"100644", write(local, "blob", b""))))
     with pytest.raises(GitFailedError, match=r"hasDotgit|fsck|unpacker error"):
         await git("push", "origin", f"{evil}:refs/heads/evil", cwd=directory)
-    assert repositories.refs("web") == {}
+    assert repositories.list_refs("web") == {}
 
 
 async def test_a_hook_in_the_repository_does_not_run(git: Git, directory: Path, web: Path) -> None:

@@ -70,7 +70,7 @@ async def test_a_killed_gateway_publishes_the_event_later(
     async with local_server.spawn_gateway(data_dir, "stuck") as (url, child):
         directory = await git.create_working_copy("work", f"{url}/git/web")
         push = asyncio.create_task(git("push", "-o", "ci.skip", "origin", "main", cwd=directory))
-        await eventually(lambda: repositories.refs("web"), "the ref moved")
+        await eventually(lambda: repositories.list_refs("web"), "the ref moved")
         child.kill()
         with pytest.raises(GitFailedError):
             await push
@@ -86,7 +86,7 @@ async def test_the_log_may_delay_the_event(git: Git, directory: Path, bus: Bus, 
     with mock.patch.object(bus, "publish", side_effect=BusUnavailableError("the log takes nothing now")):
         with pytest.raises(GitFailedError, match=r"git\.pushed events are delayed"):
             await git("push", "origin", "main", cwd=directory)
-        assert repositories.refs("web") == {REF: await git.head(directory)}
+        assert repositories.list_refs("web") == {REF: await git.head(directory)}
         assert await local_server.read_pushes(bus) == []
     assert await wait_for_commits(bus, 1) == [await git.head(directory)]
 
@@ -164,10 +164,10 @@ async def test_a_client_that_leaves_after_its_push_was_sent_does_not_stop_it(
     await eventually(received_file.exists, "git has the whole push")
     writer.transport.abort()
     await writer.wait_closed()
-    assert repositories.refs("web") == {}
+    assert repositories.list_refs("web") == {}
     release_file.touch()
     assert await wait_for_commits(bus, 1) == [head]
-    assert repositories.refs("web") == {REF: head}
+    assert repositories.list_refs("web") == {REF: head}
 
 
 async def test_a_client_that_leaves_before_its_request_ended_loses_no_event(
@@ -180,7 +180,7 @@ async def test_a_client_that_leaves_before_its_request_ended_loses_no_event(
     request = build_request_head(git.data_dir, "git-receive-pack", 0)
     request = request.replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
     writer.write(request + f"{len(body):x}\r\n".encode() + body + b"\r\n")
-    await eventually(lambda: repositories.refs("web"), "the ref moved")
+    await eventually(lambda: repositories.list_refs("web"), "the ref moved")
     await eventually(lambda: not find_git_pids(web), "git has ended")
     writer.transport.abort()
     assert await wait_for_commits(bus, 1) == [head]

@@ -45,8 +45,8 @@ def test_a_ref_has_the_moves_that_happened_whatever_its_log_lacks_or_adds(
         REF, reflog.PublishedPosition(*published), current, before, build_log(*lines), 7
     )
     assert [(move.old, move.new) for move in updates] == moves
-    assert [move.index for move in updates] == list(range(published[2], after.moves))
-    assert (after.commit, after.moves) == (current, published[2] + len(updates))
+    assert [move.index for move in updates] == list(range(published[2], after.update_count))
+    assert (after.commit, after.update_count) == (current, published[2] + len(updates))
 
 
 def test_a_torn_last_line_is_not_read() -> None:

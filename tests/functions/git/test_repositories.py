@@ -131,10 +131,10 @@ async def test_changed_paths_are_listed_up_to_a_limit(
 ) -> None:
     blob = write(web, "blob", b"")
     old, new = (commit(web, write(web, "tree", entry(name, b"100644", blob))) for name in (b"a", "ü".encode()))
-    assert await repositories.changed_paths("web", old, new) == ["a", "ü"]
-    assert await repositories.changed_paths("web", NO_COMMIT, old) == ["a"]
+    assert await repositories.list_changed_paths("web", old, new) == ["a", "ü"]
+    assert await repositories.list_changed_paths("web", NO_COMMIT, old) == ["a"]
     monkeypatch.setattr(storage, "CHANGED_PATHS_BYTES_MAX", 3)
-    assert await repositories.changed_paths("web", old, new) is None
+    assert await repositories.list_changed_paths("web", old, new) is None
 
 
 @pytest.mark.parametrize(

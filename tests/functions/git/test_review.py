@@ -463,7 +463,7 @@ def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
     for commit, context in ("a1", "b1", "b2", "a1", "c1"):
         fields = {"repository": "r", "state": "success", "description": "", "url": "", "creator": ""}
         store.apply(CommitStatusPosted(**fields, commit=commit, context=context, at_ms=1))
-    assert [len(store.for_commit("r", commit)) for commit in "abc"] == [1, 0, 1]
+    assert [len(store.get_for_commit("r", commit)) for commit in "abc"] == [1, 0, 1]
     with mock.patch.object(entries, "EVENTS_MAX", 2):
         for status in ("OVERRIDE", "REVOKE"):
             cloud.api.override_pull_request_approval_rules(**pull.revision(), overrideStatus=status)

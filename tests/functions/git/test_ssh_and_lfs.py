@@ -162,7 +162,7 @@ async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str
     git, (name, directory) = team.ann.git, await team.create_repository(way)
     await git("push", "origin", "main", "main:topic", "main:stable", "main:refs/tags/v1", cwd=directory)
     await team.store(PROTECTIONS, name, RepositoryProtections((Protection(pattern="refs/heads/stable"),)))
-    before = team.repositories.refs(name)
+    before = team.repositories.list_refs(name)
     await git.commit(directory, "large", random.Random(2).randbytes(3 << 20))
     other = (await git("commit-tree", "HEAD~^{tree}", "-m", "Another history", cwd=directory)).strip()
     for args, reason in (
@@ -180,7 +180,7 @@ async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str
     with pytest.raises(GitFailedError, match="is archived"):
         await git("push", "origin", "main", cwd=directory)
     await git("fetch", "origin", cwd=directory)
-    assert team.repositories.refs(name) == before
+    assert team.repositories.list_refs(name) == before
     await team.run_command("unarchive", name)
     failing = mock.patch.object(team.system.bus, "publish", side_effect=BusUnavailableError("down"))
     with failing, pytest.raises(GitFailedError, match="events are delayed"):
@@ -264,7 +264,7 @@ async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team
 
 
 async def test_ssh_offers_nothing_but_git(team: Team) -> None:
-    assert ssh_access.host_key_file(team.system.data_dir).stat().st_mode & 0o777 == 0o600
+    assert ssh_access.get_host_key_file(team.system.data_dir).stat().st_mode & 0o777 == 0o600
     async with team.connect(team.ann) as connection:
         for command in (None, "echo hello", "git-upload-archive team-0", "git-upload-pack team-0 --help", "'"):
             completed = await connection.run(command)
@@ -336,10 +336,10 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
 async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path: Path) -> None:
     async with start_team(tmp_path) as team:
         await principals.call(team.iam.create_user, UserName="ann")
-        assert not ssh_access.ssh_directory(team.system.data_dir).exists()
+        assert not ssh_access.get_ssh_directory(team.system.data_dir).exists()
         body = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
         await principals.call(team.iam.upload_ssh_public_key, UserName="ann", SSHPublicKeyBody=body)
-        announcement = ssh_access.ssh_directory(team.system.data_dir) / "server.json"
+        announcement = ssh_access.get_ssh_directory(team.system.data_dir) / "server.json"
         await eventually(announcement.exists, "the server listens")
     first = json.loads(announcement.read_text())
     announcement.unlink()

@@ -80,7 +80,7 @@ async def test_a_pack_over_the_limit_is_rejected(
         await git.commit(directory, "big", random.Random(6).randbytes(4 * MIB))
         with pytest.raises(GitFailedError, match=r"exceeds maximum allowed size"):
             await git("push", "origin", "main", cwd=directory)
-    assert repositories.refs("web") == {}
+    assert repositories.list_refs("web") == {}
     assert glob.glob(f"{web}/objects/pack/*") + glob.glob(f"{web}/objects/tmp*") == []
 
 
@@ -131,7 +131,7 @@ async def test_half_a_push_moves_nothing_and_leaves_no_process(
     await eventually(lambda: find_git_pids(web), "git serves")
     writer.transport.abort()
     await eventually(lambda: not find_git_pids(web), "no git serves any more")
-    assert repositories.refs("web") == {}
+    assert repositories.list_refs("web") == {}
 
 
 async def test_no_secret_of_this_process_reaches_gits_programs(

@@ -162,7 +162,7 @@ async def test_a_role_is_for_one_region_and_assumed_by_tls(system: System) -> No
 
 
 async def test_a_web_identity_may_have_to_come_by_tls(system: System) -> None:
-    issuer = development_issuer.issuer_url(ISSUER)
+    issuer = development_issuer.format_issuer_url(ISSUER)
     claims = {f"{issuer.removeprefix('https://')}:sub": "alice@example.com", "aws:RequestedRegion": "local"}
     arn = await principals.create_role(system, "r", principals.web_trust(issuer, {"StringEquals": claims, **TLS_ONLY}))
     sts = principals.anonymous_sts(system)

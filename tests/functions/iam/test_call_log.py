@@ -104,8 +104,8 @@ async def test_a_session_that_cannot_be_written_is_rejected(tmp_path: Path) -> N
 
 
 async def test_an_operators_session_that_a_sealed_root_key_rejects_is_recorded(tmp_path: Path) -> None:
-    root_key.file_path(tmp_path).parent.mkdir()
-    root_key.file_path(tmp_path).write_text("damaged")
+    root_key.get_file_path(tmp_path).parent.mkdir()
+    root_key.get_file_path(tmp_path).write_text("damaged")
     async with open_process(tmp_path) as process, open_http(process, operator=True) as http:
         assert (await http.post("/identity/operator-session")).status_code == 503
         [record] = await read_calls(process)
@@ -114,7 +114,7 @@ async def test_an_operators_session_that_a_sealed_root_key_rejects_is_recorded(t
 
 
 async def test_registering_an_issuer_is_recorded(tmp_path: Path) -> None:
-    issuer = development_issuer.issuer_url("local")
+    issuer = development_issuer.format_issuer_url("local")
     async with open_process(tmp_path) as process:
         jwks = development_issuer.create(tmp_path, "local")
         await admin.register_issuer(process, issuer, audiences=["sixfold"], jwks=jwks)

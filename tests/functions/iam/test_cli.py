@@ -130,9 +130,9 @@ async def test_a_role_for_a_pipeline_is_that_pipelines_alone(system: System, tmp
     assert await run_json(system, "role", "list") == []
     await run_json(system, "role", "create", "ship", "--for-pipeline", "web")
     directory = await read_directory(system.process)
-    assert iam.session_for_pipeline(directory, "ship", "web", system.clock.now()).role == "ship"
+    assert iam.create_pipeline_session(directory, "ship", "web", system.clock.now()).role == "ship"
     with pytest.raises(AwsError):
-        iam.session_for_pipeline(directory, "ship", "payroll", system.clock.now())
+        iam.create_pipeline_session(directory, "ship", "payroll", system.clock.now())
 
 
 async def test_an_issuer_is_registered_by_its_url(system: System, tmp_path: Path) -> None:

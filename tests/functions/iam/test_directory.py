@@ -21,7 +21,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.testing import ManualClock
 from sixfold_events.types.iam import PolicyChanged, RoleDefined, UserChanged
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.directory import Directory, InvalidEntryError, policy_arn, role_arn
+from sixfold_functions.iam.directory import Directory, InvalidEntryError, format_policy_arn, format_role_arn
 from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
 
 DISCOVERY, KEYS = "/.well-known/openid-configuration", "/keys"
@@ -90,7 +90,7 @@ def test_a_definition_that_cannot_be_read_leaves_no_older_one_in_force() -> None
 
 
 def test_request_context_cannot_override_the_principal() -> None:
-    directory, admin = Directory(), role_arn("admin")
+    directory, admin = Directory(), format_role_arn("admin")
     directory.apply(role({"StringEquals": {"aws:PrincipalArn": admin}}))
     context = {"aws:PrincipalArn": (admin,)}
     assert not authorization.permits(directory, session(), "kms:Decrypt", "*", context, 0).allowed
@@ -109,7 +109,7 @@ def test_a_session_ends_with_its_role_whatever_else_allows_it(older: sessions.Se
 def test_key_policy_can_bypass_the_boundary_of_a_user_but_not_of_its_federated_session(kind: str, final: bool) -> None:
     """Not whom the user let in under another name."""
     allow_all, list_only = principals.document(ALLOW_ALL), principals.document({**ALLOW_ALL, "Action": "kms:List*"})
-    directory, limit = Directory(), policy_arn("limit")
+    directory, limit = Directory(), format_policy_arn("limit")
     event = PolicyChanged(
         entry="policy/limit",
         name="limit",

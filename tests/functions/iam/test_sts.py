@@ -22,9 +22,9 @@ from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, Syst
 
 from sixfold import credentials as files
 from sixfold_functions.iam import development_issuer
-from sixfold_functions.iam.client import role_arn
+from sixfold_functions.iam.client import format_role_arn
 
-ASSUME_PARAMETERS = {"RoleArn": role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
+ASSUME_PARAMETERS = {"RoleArn": format_role_arn("payments"), "RoleSessionName": "batch", "DurationSeconds": 900}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
@@ -40,7 +40,7 @@ async def test_boto3_assumes_a_role_with_a_web_identity(system: System) -> None:
     response = await call(assume, **ASSUME_PARAMETERS, WebIdentityToken=system.token(team="risk"))
     assert response["SubjectFromWebIdentityToken"] == "alice@example.com"
     assert response["Audience"] == "sixfold"
-    assert response["Provider"] == development_issuer.issuer_url("local")
+    assert response["Provider"] == development_issuer.format_issuer_url("local")
     assert response["AssumedRoleUser"]["Arn"].endswith(":assumed-role/payments/batch")
     credentials = response["Credentials"]
     assert credentials["AccessKeyId"].startswith("ASIA")
@@ -64,7 +64,7 @@ async def test_each_rejection_has_awss_code(system: System) -> None:
         ({"WebIdentityToken": "not.a.token"}, ("InvalidIdentityToken", 400)),
         ({"WebIdentityToken": old}, ("ExpiredTokenException", 400)),
         ({"WebIdentityToken": system.token("mallory@evil.test")}, ("AccessDenied", 403)),
-        ({"RoleArn": role_arn("nobody")}, ("AccessDenied", 403)),
+        ({"RoleArn": format_role_arn("nobody")}, ("AccessDenied", 403)),
         ({"RoleArn": "arn:aws:iam::111111111111:role/x"}, ("ValidationError", 400)),
         ({"DurationSeconds": 43201}, ("ValidationError", 400)),
         ({"Policy": principals.document()}, ("MalformedPolicyDocument", 400)),

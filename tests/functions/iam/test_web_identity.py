@@ -14,7 +14,7 @@ from tests.functions.kms.local_system import ISSUER, System
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import Credentials, StsError, assume_role
-from sixfold_functions.iam.directory import SINGLE_USE_TAG, issuer_arn
+from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
 from sixfold_functions.iam.sts.service import TokenReplayCache
 
 DENIED = ("AccessDenied", 403)
@@ -122,7 +122,7 @@ async def test_a_token_opens_one_session_where_its_issuer_is_registered_so(syste
     await assume()
     await assume()
     iam = principals.client(system, "iam", await system.operator())
-    arn = issuer_arn(development_issuer.issuer_url(ISSUER))
+    arn = format_issuer_arn(development_issuer.format_issuer_url(ISSUER))
     tags = [{"Key": SINGLE_USE_TAG, "Value": "true"}]
     await principals.call(iam.tag_open_id_connect_provider, OpenIDConnectProviderArn=arn, Tags=tags)
     await assume()

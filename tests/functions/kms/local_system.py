@@ -38,7 +38,7 @@ from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.client import (
     Credentials,
     assume_role,
-    operator_credentials,
+    fetch_operator_credentials,
     read_directory,
     register_issuer,
 )
@@ -103,11 +103,13 @@ class System:
 
     async def create_issuer(self) -> None:
         jwks = development_issuer.create(self.data_dir, ISSUER)
-        await register_issuer(self.process, development_issuer.issuer_url(ISSUER), audiences=[AUDIENCE], jwks=jwks)
+        await register_issuer(
+            self.process, development_issuer.format_issuer_url(ISSUER), audiences=[AUDIENCE], jwks=jwks
+        )
 
     async def put_role(self, name: str, permission: Sequence[Mapping[str, Any]]) -> None:
         """Make or replace a role for everybody at example.com; one that is replaced keeps its id."""
-        issuer = development_issuer.issuer_url(ISSUER)
+        issuer = development_issuer.format_issuer_url(ISSUER)
         trusted = {
             "Effect": "Allow",
             "Principal": {"Federated": issuer},
@@ -122,7 +124,7 @@ class System:
             policies={"permission": document(*permission)},
             defined_at_ms=(now_ms := clocks.now_ms(self.clock)),
             created_at_ms=now_ms,
-            role_id=older.unique_id if older is not None else operation.unique_id("AROA", os.urandom),
+            role_id=older.unique_id if older is not None else operation.generate_unique_id("AROA", os.urandom),
         )
         await Publisher(self.bus, source="/tests", clock=self.clock).publish(event)
 
@@ -147,7 +149,7 @@ class System:
 
     async def operator(self) -> Credentials:
         async with self.http(operator=True) as http:
-            session_credentials = await operator_credentials(http)
+            session_credentials = await fetch_operator_credentials(http)
         self.secrets.append(session_credentials.secret_access_key.encode())
         return session_credentials
 

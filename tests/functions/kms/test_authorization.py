@@ -9,7 +9,7 @@ import pytest
 from tests.functions.kms.test_import_material import MATERIAL, build_import
 from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, Kms, caller, policy, statement
 
-from sixfold_functions.kms.condition_keys import REQUEST_CONDITION_KEYS, spec_condition_keys
+from sixfold_functions.kms.condition_keys import REQUEST_CONDITION_KEYS, build_spec_condition_keys
 from sixfold_functions.kms.operations import keys
 from sixfold_functions.policy import condition_keys
 
@@ -64,7 +64,7 @@ def test_policy_can_test_the_key_spec() -> None:
 
 def test_every_kms_condition_key_is_set_by_some_call() -> None:
     provided = {f"kms:{name}" for defaults in REQUEST_CONDITION_KEYS.values() for name in defaults}
-    provided |= set(spec_condition_keys("", "", "", "PRIMARY"))
+    provided |= set(build_spec_condition_keys("", "", "", "PRIMARY"))
     elsewhere = {"CallerAccount", "EncryptionContextKeys", "RequestAlias", "ResourceAliases", "ViaService"}
     declared = {name for name in condition_keys.NAMES if name.startswith("kms:")}
     assert declared == provided | {f"kms:{name}" for name in elsewhere}

@@ -21,13 +21,13 @@ from sixfold_functions.kms.audit import checkpoints, entries, merkle
 from sixfold_functions.root_key.vault import open_vault
 
 SIZE_MAX = 17
-LEAVES = [merkle.leaf_hash(b"leaf %d" % number) for number in range(SIZE_MAX)]
+LEAVES = [merkle.hash_leaf(b"leaf %d" % number) for number in range(SIZE_MAX)]
 
 
 def test_roots_are_those_of_certificate_transparency() -> None:
     """The leaves and roots of its own tests."""
     texts = "", "00", "10", "2021", "3031", "40414243", "5051525354555657", "606162636465666768696a6b6c6d6e6f"
-    leaves = [merkle.leaf_hash(bytes.fromhex(text)) for text in texts]
+    leaves = [merkle.hash_leaf(bytes.fromhex(text)) for text in texts]
     assert [merkle.compute_root(leaves[:size]).hex() for size in (3, 7, 8)] == [
         "aeb6bcfe274b70a14fb067a5e5578264db0fa9b51af5e0ba159158f329e06e77",
         "ddb89be403809e325750d3d263cd78929c2942b7942a34b77e122c9594a74c8c",
@@ -43,12 +43,12 @@ def test_inclusion_proof_is_valid_for_one_leaf_and_index_only() -> None:
             proof = merkle.prove_inclusion(leaves, index)
             valid_indexes = [at for at in range(-1, size + 2) if merkle.verify_inclusion(leaf, at, size, proof, root)]
             assert valid_indexes == [index]
-            assert not merkle.verify_inclusion(merkle.leaf_hash(b"other"), index, size, proof, root)
+            assert not merkle.verify_inclusion(merkle.hash_leaf(b"other"), index, size, proof, root)
             assert not merkle.verify_inclusion(leaf, index, size, proof, merkle.EMPTY_ROOT)
             assert not merkle.verify_inclusion(leaf, index, size, [*proof, root], root)
             for position in range(len(proof)):
                 assert not merkle.verify_inclusion(leaf, index, size, proof[:position] + proof[position + 1 :], root)
-                changed = [*proof[:position], merkle.leaf_hash(proof[position]), *proof[position + 1 :]]
+                changed = [*proof[:position], merkle.hash_leaf(proof[position]), *proof[position + 1 :]]
                 assert not merkle.verify_inclusion(leaf, index, size, changed, root)
 
 
@@ -60,7 +60,7 @@ def test_consistency_proof_is_valid_for_its_two_trees_only() -> None:
             old, proof = merkle.compute_root(leaves[:first]), merkle.prove_consistency(leaves, first)
             assert merkle.verify_consistency(first, old, size, root, proof)
             for position in range(first):
-                forged = [*leaves[:position], merkle.leaf_hash(b"forged"), *leaves[position + 1 :]]
+                forged = [*leaves[:position], merkle.hash_leaf(b"forged"), *leaves[position + 1 :]]
                 assert not merkle.verify_consistency(
                     first, old, size, merkle.compute_root(forged), merkle.prove_consistency(forged, first)
                 )
@@ -81,7 +81,7 @@ SIGNATURE = (
     "\u2014 PeterNeumann x08go/ZJkuBS9UG/SffcvIAQxVBtiFupLLr8pAcElZInNIuGUgYN1FFYC2pZSNXgKvqfqdngotpRZb6KE6RyyBwJnAM=\n"
 )
 SIGNER = checkpoints.Signer("log.example/1", bytes(range(32)))
-NOTE = SIGNER.sign(str(checkpoints.Checkpoint("log.example/1/chain", 3, merkle.leaf_hash(b"x"))))
+NOTE = SIGNER.sign(str(checkpoints.Checkpoint("log.example/1/chain", 3, merkle.hash_leaf(b"x"))))
 
 
 def test_note_of_another_implementation_verifies() -> None:

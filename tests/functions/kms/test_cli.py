@@ -26,7 +26,7 @@ from sixfold.bus import open_bus
 from sixfold.bus.base import TopicPartition
 from sixfold.errors import SixfoldError
 from sixfold.files import system_file
-from sixfold_functions.iam.client import Credentials, operator_credentials
+from sixfold_functions.iam.client import Credentials, fetch_operator_credentials
 from sixfold_functions.kms.audit import cli as audit_cli
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.client import KmsError, open_vault
@@ -127,7 +127,7 @@ def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_
     init = "kms", "init", "--passphrase-file", str(passphrase)
     assert "0600" in sixfold.run_failing(*init, code=1)
     passphrase.chmod(0o600)
-    sealed = root_key.file_path(sixfold.data_dir)
+    sealed = root_key.get_file_path(sixfold.data_dir)
     assert sixfold.json(*init) == {"path": str(sealed), "seal": "passphrase"}
     assert b"horse" not in sealed.read_bytes()
     assert "nothing was changed" in sixfold.run_failing(*init, code=1)
@@ -151,7 +151,7 @@ def test_a_root_key_is_unsealed_sealed_and_rotated(sixfold: Sixfold, tmp_path: P
     sixfold.json("kms", "seal")
     with pytest.raises(root_key.SealedError, match="an operator sealed"):
         root_key.open_root(data_dir)
-    assert not unseal_secrets.secret_path(data_dir).exists()
+    assert not unseal_secrets.get_secret_path(data_dir).exists()
     sixfold.json("kms", "unseal", "--passphrase-file", old_passphrase)
 
     passphrase = write_secret(tmp_path, "passphrase", PASSPHRASE)
@@ -185,7 +185,7 @@ def test_rotation_changes_nothing_if_its_secret_cannot_be_stored(
     before = root_key.create(sixfold.data_dir).read_bytes()
     monkeypatch.setattr(unseal_secrets, "MEMORY_FILE_SYSTEMS", frozenset())
     assert "memory file system" in sixfold.run("kms", "rotate-root", "--seal", "passphrase").stderr
-    assert root_key.file_path(sixfold.data_dir).read_bytes() == before
+    assert root_key.get_file_path(sixfold.data_dir).read_bytes() == before
 
 
 def test_a_caller_cannot_add_lines_to_the_tail_of_the_trail(capsys: pytest.CaptureFixture[str]) -> None:
@@ -215,7 +215,7 @@ def test_the_root_key_moves_into_a_token_and_out_of_it(sixfold: Sixfold, tmp_pat
     assert (sixfold.json("kms", "unseal", "--pin-file", pin))["sealed"] is False
     assert (sixfold.json("kms", "rotate-root", "--seal", "key-file"))["seal"] == "key-file"
     assert root_key.open_root(sixfold.data_dir).master == before.master
-    assert not unseal_secrets.secret_path(sixfold.data_dir).exists()
+    assert not unseal_secrets.get_secret_path(sixfold.data_dir).exists()
 
 
 @pytest.mark.usefixtures("cheap_passphrases")
@@ -227,16 +227,16 @@ async def test_a_sealed_system_rejects_until_unsealed_and_credentials_outlive_a_
     def unseal() -> None:
         document = root_key.load(tmp_path)
         document.decrypt(UnsealSecret(passphrase=PASSPHRASE))
-        unseal_secrets.put(tmp_path, document.seal.shared_secret())
-        unseal_secrets.marker_path(tmp_path).unlink(missing_ok=True)
+        unseal_secrets.put(tmp_path, document.seal.get_shared_secret())
+        unseal_secrets.get_marker_path(tmp_path).unlink(missing_ok=True)
 
     async with running_system(place) as system:
         vault = await system.process.resources.get(open_vault)
         with pytest.raises(root_key.SealedError, match="sixfold kms unseal"):
-            vault.session_keys()
+            vault.get_session_keys()
         async with system.http(operator=True) as http:
             with pytest.raises(SixfoldError, match="root key"):
-                await operator_credentials(http)
+                await fetch_operator_credentials(http)
         stolen = Credentials(access_key_id="ASIA", secret_access_key="x", session_token="x", expires_at_s=2**40)
         async with system.client(stolen) as client:
             with pytest.raises(KmsError, match="KMSInternalException: The key service cannot open its root key"):
@@ -248,14 +248,14 @@ async def test_a_sealed_system_rejects_until_unsealed_and_credentials_outlive_a_
             data_key = await client.generate_data_key("alias/payments")
         stored_secret = unseal_secrets.read_secret(tmp_path)
         unseal_secrets.drop(tmp_path)
-        unseal_secrets.marker_path(tmp_path).touch(0o600)
+        unseal_secrets.get_marker_path(tmp_path).touch(0o600)
 
         async def has_dropped_keys() -> bool:
             return isinstance(vault._keys, root_key.SealedError) and vault._shared_secret == b""
 
         await eventually(has_dropped_keys, "an idle process has forgotten its keys")
         with pytest.raises(root_key.SealedError, match="an operator sealed"):
-            vault.domain()
+            vault.get_domain_keys()
         unseal()
         assert unseal_secrets.read_secret(tmp_path) == stored_secret
         passphrase = write_secret(tmp_path, "new", PASSPHRASE + " staple")
@@ -319,10 +319,10 @@ def test_another_user_cannot_block_the_unseal_secret_directory(tmp_path: Path, m
     other = os.geteuid() + 1
     (tmp_path / f"sixfold-{other}").mkdir()
     monkeypatch.setattr(unseal_secrets, "SHARED_MEMORY", tmp_path)
-    monkeypatch.setattr(unseal_secrets, "_file_system", lambda _: "tmpfs")
+    monkeypatch.setattr(unseal_secrets, "_describe_file_system", lambda _: "tmpfs")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "own"))
     monkeypatch.setattr(os, "geteuid", lambda: other)
-    assert unseal_secrets.secret_path(tmp_path).is_relative_to(tmp_path / "own")
+    assert unseal_secrets.get_secret_path(tmp_path).is_relative_to(tmp_path / "own")
 
 
 def test_unseal_secret_is_stored_in_memory_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -335,7 +335,7 @@ def test_unseal_secret_is_stored_in_memory_only(tmp_path: Path, monkeypatch: pyt
     unseal_secrets.put(tmp_path, b"held")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     assert unseal_secrets.read_secret(tmp_path) == b"held", "a login and a service of one user see the same"
-    path = unseal_secrets.secret_path(tmp_path)
+    path = unseal_secrets.get_secret_path(tmp_path)
     assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
     path.chmod(0o644)
     with pytest.raises(root_key.RootKeyError, match="expected 0600"):

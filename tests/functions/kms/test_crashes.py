@@ -78,7 +78,7 @@ async def bus(sandbox: buses.BusLocation) -> AsyncIterator[Bus]:
 async def test_a_killed_key_service_loses_no_audit_record_and_no_key(sandbox: buses.BusLocation, bus: Bus) -> None:
     """Each reply has its record, no call has two, and every data key opens after the last kill."""
     system = build_system(sandbox, bus)
-    credentials = await StsService(system.process).operator_session("t")
+    credentials = await StsService(system.process).create_operator_session("t")
     issued: list[tuple[str, DataKey]] = []
     stop = asyncio.Event()
     worker = await start(sandbox, *SERVING)

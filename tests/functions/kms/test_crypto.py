@@ -181,7 +181,7 @@ CURVES = [
 @pytest.mark.parametrize(("curve", "spec", "ec_curve"), CURVES, ids=[row[0] for row in CURVES])
 def test_a_shared_secret_needs_a_point_on_the_curve(curve: str, spec: str, ec_curve: ec.EllipticCurve) -> None:
     kms = VectorKms()
-    private_of = functools.cache(lambda number: asymmetric.private_bytes(ec.derive_private_key(number, ec_curve)))
+    private_of = functools.cache(lambda number: asymmetric.encode_private_key(ec.derive_private_key(number, ec_curve)))
     for case in published_vectors.wycheproof("Protocol", f"ecdh_{curve}"):
         key = kms.import_key(spec, "KEY_AGREEMENT", private=private_of(int(case.test["private"], 16)))
         call: dict[str, Any] = {"KeyId": key, "KeyAgreementAlgorithm": "ECDH", "PublicKey": case.bytes("public")}

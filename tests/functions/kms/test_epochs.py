@@ -86,9 +86,9 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
             await client.create_key(alias="alias/kept")
             surviving_key = await client.generate_data_key("alias/kept", CONTEXT)
             doomed_key = await client.generate_data_key("alias/doomed", CONTEXT)
-        keys, domain = await get_live_keys(system), vault.Vault(tmp_path, system.clock).domain()
+        keys, domain = await get_live_keys(system), vault.Vault(tmp_path, system.clock).get_domain_keys()
         material = key_store.unwrap(domain, keys[doomed], keys[doomed].current_version)
-        contexts = [key_store._context(key.key_id, version) for key in keys.values() for version in key.versions]
+        contexts = [key_store._build_context(key.key_id, version) for key in keys.values() for version in key.versions]
         raw = [b"".join(read_files(place.data_dir, but=set()).values())]
         raw += [record.value or b"" for record in await system.records("kms.keys")]
         assert try_decrypt_all(b"".join(raw), [domain.key], contexts) >= {material}, "the attack works before"
@@ -116,7 +116,7 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
         seal.open(UnsealSecret())
         everything = b"".join([*raw[1:], doomed_key.ciphertext_blob])
         derived = [root.derive(name) for name in ("sts", "session", "domain 1")]
-        available_keys = [seal.shared_secret(), root.master, *root.epochs.values(), *derived]
+        available_keys = [seal.get_shared_secret(), root.master, *root.epochs.values(), *derived]
         materials = try_decrypt_all(everything, available_keys, contexts)
         assert materials, "survivors do open"
         assert material not in materials
@@ -143,21 +143,23 @@ def _rotation_state(**changes: Any) -> epochs.RotationState:
 def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
     """None starts while an earlier one lives, none ends within the grace."""
     root, clear, new_key = file_format.new(os.urandom), PlaintextHeader(), bytes(32)
-    assert epochs.next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
+    assert epochs.compute_next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
     for reason in ({"deleted_ms": 5}, {"deleted_ms": 0}, {"lost_epoch": 1}):
-        started, after = epochs.next_rotation_step(root, clear, _rotation_state(**reason), new_key)
+        started, after = epochs.compute_next_rotation_step(root, clear, _rotation_state(**reason), new_key)
         assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
     for early in (
         _rotation_state(deleted_ms=5),
         _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS - 1),
     ):
-        assert epochs.next_rotation_step(started, after, early, b"") == (started, after)
+        assert epochs.compute_next_rotation_step(started, after, early, b"") == (started, after)
     later = _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS)
-    assert epochs.next_rotation_step(started, after, later._replace(stale=1), b"") == (started, after)
-    alone, end = epochs.next_rotation_step(started, after, later, b"")
+    assert epochs.compute_next_rotation_step(started, after, later._replace(stale=1), b"") == (started, after)
+    alone, end = epochs.compute_next_rotation_step(started, after, later, b"")
     assert (alone.epochs, end.shredded_ms) == ({2: new_key}, later.now_ms)
-    assert epochs.next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
-    assert epochs.next_rotation_step(alone, end, later._replace(deleted_ms=NOW_MS - 1, lost_epoch=1), new_key) == (
+    assert epochs.compute_next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
+    assert epochs.compute_next_rotation_step(
+        alone, end, later._replace(deleted_ms=NOW_MS - 1, lost_epoch=1), new_key
+    ) == (
         alone,
         end,
     )
@@ -167,7 +169,7 @@ def test_material_is_rewrapped_once_and_undecryptable_material_is_skipped() -> N
     kms = Kms()
     key_id = kms.key()
     kms("RotateKeyOnDemand", KeyId=key_id)
-    rotated = kms.store.region(kms.region).keys[key_id]
+    rotated = kms.store.get_region(kms.region).keys[key_id]
     first, current = rotated.versions
     key = msgspec.structs.replace(rotated, versions={**rotated.versions, "cc": rotated.versions[first]})
     second = DOMAIN._replace(key=b"2" * 32, epoch=2, older={1: DOMAIN.key})

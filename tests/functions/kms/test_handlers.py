@@ -111,7 +111,7 @@ async def test_a_replayed_request_returns_nothing_new(system: System) -> None:
     await thief.publish(msgspec.structs.replace(request, recipient=thief_key))
     record = await system.wait_for_audit_record("GenerateDataKey", "InvalidSignatureException")
     assert record["userIdentity"] == {"type": "Unknown", "accessKeyId": request.access_key_id}
-    elsewhere = (partitioner.partition_for(request.partition_key.encode(), 3) + 1) % 3
+    elsewhere = (partitioner.select_partition(request.partition_key.encode(), 3) + 1) % 3
     await system.bus.publish([create_record(request, source="/thief", clock=system.clock, partition=elsewhere)])
     await system.wait_for_audit_record("GenerateDataKey", "ValidationException")
 
@@ -209,7 +209,7 @@ async def test_a_change_that_is_not_committed_is_seen_only_by_later_requests_of_
         engine.build_caller(engine.create_operator_session("test")),
     )
     assert (await engine.perform(request, {"AliasName": alias.alias}, caller, [alias])).changes
-    assert alias.alias not in engine.key_store.region("local").aliases
+    assert alias.alias not in engine.key_store.get_region("local").aliases
 
 
 async def test_loaded_private_keys_are_forgotten_with_the_domain_keys(system: System) -> None:

@@ -185,8 +185,8 @@ def test_recorded_import_cannot_be_decrypted_after_its_domain_key_is_destroyed()
     key = kms.key(Origin="EXTERNAL")
     recorded = build_import(kms, key, MATERIAL)
     kms("ImportKeyMaterial", **recorded, **NO_EXPIRY)
-    stored_key = kms.store.region("local").keys[key]
-    arn, loader = key_store.key_arn(stored_key), asymmetric.PrivateKeyCache()
+    stored_key = kms.store.get_region("local").keys[key]
+    arn, loader = key_store.format_key_arn(stored_key), asymmetric.PrivateKeyCache()
     parameters = import_material.decrypt_token(DOMAIN, arn, recorded["ImportToken"], NOW_MS)
     assert import_material.unwrap_material(parameters, loader, recorded["EncryptedKeyMaterial"]) == MATERIAL, (
         "the attack works before"
@@ -194,7 +194,7 @@ def test_recorded_import_cannot_be_decrypted_after_its_domain_key_is_destroyed()
     assert kms.store.lost_epoch == 0
     kms("DeleteImportedKeyMaterial", KeyId=key)
     compacted = key_store.KeyStore()
-    compacted.apply(kms.store.region("local").keys[key])
+    compacted.apply(kms.store.get_region("local").keys[key])
     assert kms.store.lost_epoch == compacted.lost_epoch == DOMAIN.epoch, "so that the next epoch begins"
     later = DOMAIN._replace(key=b"e" * 32, epoch=2)
     with pytest.raises(ciphertext.InvalidBlobError):

@@ -110,14 +110,14 @@ def test_a_new_replica_gets_no_grant_or_alias_of_a_deleted_one_after_compaction(
     west("CreateAlias", AliasName="alias/old", TargetKeyId=key)
     west("CreateGrant", KeyId=key, GranteePrincipal="arn:aws:iam::000000000000:role/r", Operations=["Decrypt"])
     west("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
-    region, restarted = west.store.region(WEST), KeyStore()
+    region, restarted = west.store.get_region(WEST), KeyStore()
     records: list[Any] = [*region.aliases.values(), *region.grants[key].values()]
     north.now_ms += 7 * DAY_MS
     records += north.run_maintenance()
     north("ReplicateKey", KeyId=key, ReplicaRegion=WEST)
     for last in {record.entry: record for record in [*records, region.keys[key]]}.values():
         restarted.apply(last)
-    assert (restarted.region(WEST).aliases, restarted.region(WEST).grants.get(key, {})) == ({}, {})
+    assert (restarted.get_region(WEST).aliases, restarted.get_region(WEST).grants.get(key, {})) == ({}, {})
 
 
 def test_replication_needs_permission_in_both_regions(north: Kms) -> None:
@@ -168,7 +168,7 @@ def test_imported_material_is_brought_to_each_region_by_its_owner(north: Kms) ->
     west("ImportKeyMaterial", **build_import(west, key, OTHER), **NO_EXPIRY)
     north("RotateKeyOnDemand", KeyId=key)
     restarted = KeyStore()
-    restarted.apply(west.store.region(WEST).keys[key])
+    restarted.apply(west.store.get_region(WEST).keys[key])
     assert restarted.lost_epoch == 1, "the replica's last record tells of the deleted material"
     sealed = west("Encrypt", KeyId=key, Plaintext=b"y")["CiphertextBlob"]
     assert north("Decrypt", CiphertextBlob=sealed)["Plaintext"] == b"y"

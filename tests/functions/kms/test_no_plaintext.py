@@ -19,7 +19,7 @@ from tests.support import buses
 from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.client import KmsError, open_vault
-from sixfold_functions.root_key.root_key import file_path, load, open_root
+from sixfold_functions.root_key.root_key import get_file_path, load, open_root
 
 CONTEXT = {"topic": "payments"}
 
@@ -52,7 +52,7 @@ def read_files(directory: Path, *, but: set[Path]) -> dict[str, bytes]:
 
 
 async def key_material(system: System) -> list[bytes]:
-    domain = (await system.process.resources.get(open_vault)).domain()
+    domain = (await system.process.resources.get(open_vault)).get_domain_keys()
     keys = await system.events(KeyChanged)
     return [key_store.unwrap(domain, key, version) for key in keys for version in key.versions]
 
@@ -87,14 +87,14 @@ async def test_no_secret_is_in_any_record_file_or_log(
             for topic in await system.bus.topics()
             for record in await system.records(topic)
         }
-        while_running = read_files(sandbox.data_dir, but={file_path(sandbox.data_dir)})
+        while_running = read_files(sandbox.data_dir, but={get_file_path(sandbox.data_dir)})
     output = capfd.readouterr()
-    after = read_files(sandbox.data_dir, but={file_path(sandbox.data_dir)})
+    after = read_files(sandbox.data_dir, but={get_file_path(sandbox.data_dir)})
     assert len(secrets) > 10
     assert any("kms.replies" in name for name in records)
     for places in (records, while_running, after, {"output": (output.out + output.err).encode()}):
         assert find_leaks(secrets, places) == []
-    root_file = {"root": file_path(sandbox.data_dir).read_bytes()}
+    root_file = {"root": get_file_path(sandbox.data_dir).read_bytes()}
     assert find_leaks([base64.b64decode(root_key)], root_file), "the search finds what is there"
 
 

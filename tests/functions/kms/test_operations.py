@@ -66,13 +66,13 @@ class Kms:
 
     @property
     def service(self) -> OperationContext:
-        cache = self.decision_cache.for_version(self.store.changes)
+        cache = self.decision_cache.sync_to_version(self.store.changes)
         return OperationContext(
             self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), decision_cache=cache
         )
 
     def call(self, principal: Caller, operation: str, parameters: Mapping[str, Any]) -> Call:
-        return Call(operation, parameters, self.store.region(self.region), principal, self.service)
+        return Call(operation, parameters, self.store.get_region(self.region), principal, self.service)
 
     def __call__(self, operation: str, principal: Caller | None = None, **parameters: Any) -> Mapping[str, Any]:
         """The result; what changed is in the ring."""
@@ -99,13 +99,13 @@ class Kms:
     def stored_key(self) -> KeyChanged:
         """A new key, as it is in the topic."""
         key_id = self.key()
-        return self.store.region(self.region).keys[key_id]
+        return self.store.get_region(self.region).keys[key_id]
 
     def run_maintenance(self) -> list[Change]:
         call = self.call(caller(), "TendKeys", {})
         due = [
             change
-            for region in self.store.regions()
+            for region in self.store.list_regions()
             for change in lifecycle.find_due_changes(call._replace(region=region))
         ]
         changes = multi_region.propagate(self.store, due)

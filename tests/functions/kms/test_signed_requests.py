@@ -29,7 +29,7 @@ def request(operation: str, parameters: Mapping[str, Any] | None = None, **field
     unsigned = KeyRequested(
         **{
             "request_id": "r1",
-            "partition_key": signed_requests.partition_key(operation, "ASIA"),
+            "partition_key": signed_requests.build_partition_key(operation, "ASIA"),
             "operation": operation,
             "access_key_id": "ASIA",
             "session_token": "token",
@@ -70,7 +70,7 @@ def get_error_code(key_request: KeyRequested, principal: Caller | None = None) -
 
 
 def test_decrypt_may_name_the_key_of_its_ciphertext_and_no_other() -> None:
-    for key_ref in (KEY.key_id, key_store.key_arn(KEY), "alias/a", key_store.ARN_PREFIX + "alias/a"):
+    for key_ref in (KEY.key_id, key_store.format_key_arn(KEY), "alias/a", key_store.ARN_PREFIX + "alias/a"):
         decrypted = KMS("Decrypt", **BLOB, KeyId=key_ref, EncryptionContext=CONTEXT)
         assert decrypted["Plaintext"] == signed_requests.unseal(SEALED, RECIPIENT, ISSUED_BY)
     assert get_error_code(request("Decrypt", {**BLOB, "KeyId": KMS.key()})) == "IncorrectKeyException"
@@ -115,7 +115,7 @@ def test_a_policy_sees_action_resource_context_and_aliases() -> None:
     checks: list[Any] = []
     perform(ISSUED_BY, recording_caller(checks), KMS.service)
     action, resource, context = checks[0]
-    assert (action, resource) == ("kms:GenerateDataKey", key_store.key_arn(KEY))
+    assert (action, resource) == ("kms:GenerateDataKey", key_store.format_key_arn(KEY))
     assert context == {
         "kms:EncryptionContext:topic": ("payments",),
         "kms:EncryptionContextKeys": ("topic",),

@@ -38,7 +38,7 @@ def fetch(home: Path, zone: Path, now_ms: int = NOW_MS) -> None:
 
 
 def domain(data_dir: Path) -> file_format.DomainKeys:
-    return vault.Vault(data_dir, SystemClock()).domain()
+    return vault.Vault(data_dir, SystemClock()).get_domain_keys()
 
 
 def test_another_zone_runs_nothing_that_needs_the_home_zones_disk(tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
     async with running_system(buses.BusLocation("embedded:", home)) as system, system.http() as http:
         for body in (b"", b"x" * 100, replication.build_request(other, SECRET, "b", NOW_MS).body):
             assert (await http.post(sync.PATH, content=body)).status_code == 403
-        assert replication.other_zones(home) == []
+        assert replication.list_other_zones(home) == []
         root_key.ensure(home)
         monkeypatch.setenv(zones.HOME_URL, system.url)
         with pytest.raises(root_key.SealedError, match="has not received the root key"):
@@ -98,7 +98,7 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
         await sync.run(process)
         assert root_key.open_root(other) == root_key.open_root(home)
         token = credentials.read_token(credentials.bootstrap(home))
-        assert credentials.Verifier(other).principal(token) == credentials.Principal("operator", "bootstrap")
+        assert credentials.Verifier(other).find_principal(token) == credentials.Principal("operator", "bootstrap")
 
         async with system.http(operator=True) as operator:  # with the variable, it is a gateway of another zone
             form = {"Version": "2010-05-08", "UserName": "ada"}

@@ -48,7 +48,7 @@ class ExternalServer:
         self.programs, self.directory, self.port = programs, directory, int(databases.free_port())
         keys = Keys(os.urandom(32))
         (directory / "ca.pem").write_bytes(keys.ca_pem)
-        (directory / "own.pem").write_bytes(keys.server_pem([]))
+        (directory / "own.pem").write_bytes(keys.issue_server_pem([]))
         (directory / "password").write_text(PASSWORD)
         base, user = Path(programs.path("mariadbd")).resolve().parents[1], pwd.getpwuid(os.geteuid()).pw_name
         self.options = f"[mariadbd]\nbasedir={base}\ndatadir={directory}/data\nuser={user}\ninnodb_log_file_size=8M\n"

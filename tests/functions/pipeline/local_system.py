@@ -87,4 +87,4 @@ class World(Checkout):
 
     async def executions(self) -> list[Execution]:
         """The executions of `web`, newest first."""
-        return (await client.history(self.harness.process)).executions("web")
+        return (await client.read_history(self.harness.process)).executions("web")

@@ -105,7 +105,7 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
     until(lambda: bool(sixfold.json("pipeline", "list", "live")))
     run = sixfold.json("pipeline", "show", "live")["stages"][1]["actions"][0]["run"]
     secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
-    users = Account(str(system_file.gateway_url(sixfold.data_dir)), secret).client("iam", "", "local")
+    users = Account(str(system_file.read_gateway_url(sixfold.data_dir)), secret).client("iam", "", "local")
     users.create_user(UserName="ann")
     allowed = {"Action": "sixfold:GetBuildLog", "Resource": "arn:aws:codepipeline:*:*:li*"}
     users.put_user_policy(UserName="ann", PolicyName="logs", PolicyDocument=policy(allowed))

@@ -40,7 +40,7 @@ def parse(text: str) -> Declaration:
 
 
 def test_a_file_becomes_a_declaration_that_starts_with_its_commit() -> None:
-    source, build, deploy = parse(GOOD).actions()
+    source, build, deploy = parse(GOOD).iter_actions()
     assert [action.provider for action in (source, build, deploy)] == ["CodeCommit", "Commands", "CodeDeploy"]
     assert build.commands == ["make", "echo two\necho lines\n"]
     assert build.output_artifacts == [Files(name="build", base_directory="examples/dist", files=["**/*"])]
@@ -91,7 +91,7 @@ def test_any_damage_gives_a_definition_or_a_message(noise: str, start: int, leng
 def test_the_documented_files_are_pipelines_and_a_matrix_runs_in_parallel() -> None:
     page = (Path(__file__).parents[3] / "docs" / "services" / "pipelines.md").read_text()
     smallest, complete = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
-    assert [action.name for action in parse(smallest).actions()] == ["source", "test"]
+    assert [action.name for action in parse(smallest).iter_actions()] == ["source", "test"]
     orders = [(action.name, action.run_order) for action in parse(complete).stages[1].actions]
     assert orders == [("test-3.11", 1), ("test-3.12", 1), ("package", 1), ("scan", 2), ("jenkins", 3)]
     assert [key for key in definition._BUILD if f"{key}:" not in complete] == []

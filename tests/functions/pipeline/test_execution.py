@@ -49,10 +49,10 @@ class PipelineDriver:
         self.ids = (f"id-{index}" for index in itertools.count())
 
     def send(self, request: requests.Request) -> str:
-        """Returns the code of the rejection. The machine gets only the executions that `executions_to_load` names."""
+        """Returns the code of the rejection. The machine gets only the executions that `list_executions_to_load` names."""
         before = self.machine
         trial = pickle.loads(pickle.dumps(before))  # a deep copy, many times as fast as `deepcopy`
-        needed = requests.executions_to_load(trial.pipeline, request)
+        needed = requests.list_executions_to_load(trial.pipeline, request)
         trial.executions = {name: trial.executions[name] for name in needed if name in trial.executions}
         try:
             requests.handle(trial, request)

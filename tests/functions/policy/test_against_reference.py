@@ -314,14 +314,14 @@ COSTLY = ["*" + "a" * 4_000 + "b*", "*?" + "a" * 4_000 + "b*", "*a?" * 2_000 + "
 @settings(max_examples=200)
 @given(st.text("ab\n", max_size=10), st.text("ab*?", max_size=9))
 def test_a_pattern_fits_what_the_reference_says(value: str, pattern: str) -> None:
-    assert wildcards.like(value, pattern) == matches_wildcard(pattern, value, 0)
+    assert wildcards.matches(value, pattern) == matches_wildcard(pattern, value, 0)
 
 
 @pytest.mark.parametrize("pattern", COSTLY, ids=lambda pattern: f"{pattern[:6]}…")
 def test_a_pattern_that_was_written_to_cost_much_does_not(pattern: str) -> None:
     for number in range(40):
         value = "a" * (LENGTH - number)
-        assert wildcards.like(value, pattern) == (set(pattern) == {"?"} and number == 0)
+        assert wildcards.matches(value, pattern) == (set(pattern) == {"?"} and number == 0)
 
 
 @settings(max_examples=200)
@@ -330,4 +330,4 @@ def test_a_path_fits_what_a_regular_expression_says(path: str, pieces: list[str]
     meaning = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
     pattern = "".join(pieces)
     expression = "".join(meaning.get(piece, piece) for piece in re.findall(r"\*\*/|\*\*|.", pattern))
-    assert wildcards.path_like(path, pattern) == bool(re.fullmatch(expression, path, re.DOTALL))
+    assert wildcards.matches_path(path, pattern) == bool(re.fullmatch(expression, path, re.DOTALL))

@@ -47,7 +47,7 @@ def test_the_first_start_makes_a_private_root_key_and_later_ones_open_it(tmp_pat
     with structlog.testing.capture_logs() as logs:
         first = open_or_create(tmp_path)
         again = open_or_create(tmp_path)
-    path = root_key.file_path(tmp_path)
+    path = root_key.get_file_path(tmp_path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     assert list(path.parent.iterdir()) == [path]
@@ -61,16 +61,16 @@ def test_the_first_start_makes_a_private_root_key_and_later_ones_open_it(tmp_pat
 async def test_start_that_cannot_write_its_root_key_continues_sealed(tmp_path: Path) -> None:
     """A full disk at the first start: nothing is left half-made, and a later start makes the key."""
     with disks.small(tmp_path / "data", size="64k") as data_dir:
-        root_key.file_path(data_dir).parent.mkdir()
+        root_key.get_file_path(data_dir).parent.mkdir()
         disks.fill(data_dir / "ballast")
         process = Process(name="test", data_dir=data_dir, registry=TypeRegistry([]))
         sealed = await vault.open_vault(process)
         with pytest.raises(root_key.RootKeyError, match=r"cannot be written: No space left .*start this process again"):
-            sealed.session_keys()
-        assert list(root_key.file_path(data_dir).parent.iterdir()) == []
+            sealed.get_session_keys()
+        assert list(root_key.get_file_path(data_dir).parent.iterdir()) == []
         (data_dir / "ballast").unlink()
         later = await vault.open_vault(process)
-        assert later.session_keys()
+        assert later.get_session_keys()
         await sealed.close()
         await later.close()
 
@@ -121,17 +121,17 @@ def test_a_changed_file_does_not_open(tmp_path: Path, changes: dict[str, Any]) -
 @pytest.mark.parametrize("content", [b"", b"{}", b"\xff\xfe", b'{"format":"sixfold-root-v1","seal":"none"}'])
 def test_a_broken_file_does_not_open_and_is_not_replaced(tmp_path: Path, content: bytes) -> None:
     open_or_create(tmp_path)
-    root_key.file_path(tmp_path).write_bytes(content)
+    root_key.get_file_path(tmp_path).write_bytes(content)
     with pytest.raises(root_key.RootKeyError):
         open_or_create(tmp_path)
-    assert root_key.file_path(tmp_path).read_bytes() == content
+    assert root_key.get_file_path(tmp_path).read_bytes() == content
 
 
 async def test_a_failed_self_test_lets_no_process_serve_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_tests, "MESSAGE", b"another message")
     with pytest.raises(root_key.RootKeyError, match="self-test of RSA-PSS failed"):
         await engine.open_engine(Process(name="test", data_dir=tmp_path, registry=TypeRegistry([])))
-    assert not root_key.file_path(tmp_path).exists()
+    assert not root_key.get_file_path(tmp_path).exists()
 
 
 def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> None:

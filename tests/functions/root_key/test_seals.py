@@ -127,10 +127,10 @@ def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(case: SealCas
     assert not reloaded.status().sealed
     assert reloaded.unwrap(wrapped, AAD) == CONTENT
     elsewhere = case.reload()
-    elsewhere.open(UnsealSecret(shared_secret=reloaded.shared_secret()))
+    elsewhere.open(UnsealSecret(shared_secret=reloaded.get_shared_secret()))
     assert elsewhere.unwrap(reloaded.wrap(b"!", AAD), AAD) == b"!"
     text = f"{reloaded!r} {reloaded.status()} {case.secret!r}"
-    assert [secret for secret in (PASSPHRASE, PIN, reloaded.shared_secret().hex()) if secret in text] == []
+    assert [secret for secret in (PASSPHRASE, PIN, reloaded.get_shared_secret().hex()) if secret in text] == []
 
 
 def test_closed_seal_rejects_immediately(case: SealCase) -> None:
@@ -138,7 +138,7 @@ def test_closed_seal_rejects_immediately(case: SealCase) -> None:
     for attempt in (
         partial(reloaded.wrap, CONTENT, AAD),
         partial(reloaded.unwrap, wrapped, AAD),
-        reloaded.shared_secret,
+        reloaded.get_shared_secret,
     ):
         with pytest.raises(SealedError, match=r"sealed|enter its PIN"):
             attempt()
@@ -229,7 +229,7 @@ async def test_a_process_gets_its_keys_when_the_token_is_back(
     monkeypatch.setattr(vault, "RETRY_S", 0, raising=False)
     keys = vault.Vault(tmp_path, SystemClock())
     with mock.patch.object(sys, "executable", "/bin/false"), pytest.raises(RootKeyError, match="crashed"):
-        keys.domain()
+        keys.get_domain_keys()
     keys.watch()
     await eventually(lambda: isinstance(keys._keys, vault.UnsealedKeys), "the vault is open")
     await keys.close()

@@ -185,4 +185,4 @@ def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tup
                 for subject_version in gateway.state.versions(subject)
             }
             assert schema_ids[version] == schema_id
-            assert gateway.state.schema(schema_id) is not None
+            assert gateway.state.find_schema(schema_id) is not None

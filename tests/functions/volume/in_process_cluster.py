@@ -23,7 +23,7 @@ from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter, WriterSettings
-from sixfold_functions.volume.disk import OsFile, node_directory
+from sixfold_functions.volume.disk import OsFile, get_node_directory
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.retention import ReadPoints
 from sixfold_functions.volume.services.storage import run_storage
@@ -97,7 +97,7 @@ class InProcessVolume:
         await self.stop(*self._running)
 
     def directory(self, node: str) -> Path:
-        return node_directory(self.data_dir, self.name, node)
+        return get_node_directory(self.data_dir, self.name, node)
 
     async def lose(self, node: str) -> None:
         await self.stop(node)

@@ -27,7 +27,7 @@ def batch(first: int, last: int, *, epoch: int = E1, origin: int = 0, back: int 
         first_lsn=first,
         backlink_lsn=first - 1,
         backlink_epoch=(origin if first > 1 else 0) if back is None else back,
-        payloads=[f"{lsn}@{epochs.counter(origin)}".encode() for lsn in range(first, last + 1)],
+        payloads=[f"{lsn}@{epochs.get_counter(origin)}".encode() for lsn in range(first, last + 1)],
         consistency_points=[last] if points is None else points,
         durable_lsn=vdl,
         low_water_lsn=low,
@@ -36,7 +36,7 @@ def batch(first: int, last: int, *, epoch: int = E1, origin: int = 0, back: int 
 
 def bump(epoch: int) -> VolumeEpochStarted:
     """`writer-N` takes over."""
-    return VolumeEpochStarted(volume="default", epoch=epoch, writer=f"writer-{epochs.counter(epoch)}")
+    return VolumeEpochStarted(volume="default", epoch=epoch, writer=f"writer-{epochs.get_counter(epoch)}")
 
 
 def truncation(epoch: int, durable_lsn: int, *, source: int) -> VolumeLogTruncated:
@@ -64,7 +64,7 @@ def ack(node: str, lsn: int, *, epoch: int = E1, log_epoch: int | None = None, s
         incarnation=incarnation,
         sequence=sequence,
         epoch=epoch,
-        writer=f"writer-{epochs.counter(epoch)}",
+        writer=f"writer-{epochs.get_counter(epoch)}",
         log_epoch=epoch if log_epoch is None else log_epoch,
         complete_lsn=lsn,
         consistent_lsn=lsn if cpl is None else cpl,

@@ -91,11 +91,11 @@ def log(
 
 def rewrite(rewriter: SegmentRewriter) -> int:
     """Everything that is to be; how many segments it was."""
-    stale = rewriter.stale()
+    stale = rewriter.list_stale_segments()
     for segment_key in stale:
         for _ in rewriter.rewrite(segment_key.segment):
             pass
-    assert rewriter.stale() == []
+    assert rewriter.list_stale_segments() == []
     return len(stale)
 
 

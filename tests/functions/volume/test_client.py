@@ -50,7 +50,7 @@ def test_the_size_of_an_encoded_record_is_counted_exactly(size: int) -> None:
         )
         return len(avro.codec(VolumeReadReplied).encode(event))
 
-    assert encoded(3) - encoded(2) == node.encoded_bytes(b"x" * size)
+    assert encoded(3) - encoded(2) == node.count_encoded_bytes(b"x" * size)
 
 
 async def test_replies_are_cut_to_fit_their_topic_and_one_that_cannot_fit_becomes_an_error(
@@ -270,12 +270,12 @@ def test_an_announcement_of_a_newer_epoch_does_not_cover_buffered_batches_of_an_
     replica.on_redo(batch(1, 1))
     replica.on_announcement(announcement(E2, 1))
     assert pop_ranges(replica) == []
-    assert replica.first_gap() == (1, 1)
+    assert replica.find_first_gap() == (1, 1)
     replica.on_redo(batch(1, 1))
-    assert replica.first_gap() == (1, 1), "the older writer's batch counts no more"
+    assert replica.find_first_gap() == (1, 1), "the older writer's batch counts no more"
     behind = ack("a1", 1)
     replica.on_reply(behind, [batch(1, 1)])
-    assert replica.first_gap() == (1, 1), "nor does a node's that has not heard of the newer one"
+    assert replica.find_first_gap() == (1, 1), "nor does a node's that has not heard of the newer one"
     replica.on_reply(msgspec.structs.replace(behind, commit_lsn=1), [batch(1, 1)])
     assert pop_ranges(replica) == [(1, 1)], "but what the node knows to be durable does"
 
@@ -300,11 +300,11 @@ def test_the_buffer_is_bounded_and_dropped_batches_become_a_gap() -> None:
     replica = Replica("default", buffered_records_max=3)
     for lsn in (2, 3, 4, 5, 6):
         replica.on_redo(batch(lsn, lsn))
-    assert replica.buffered()[0] == 3
+    assert replica.count_buffered()[0] == 3
     replica.on_announcement(announcement(E1, 6))
     replica.on_redo(batch(1, 1))
     assert pop_ranges(replica) == [(lsn, lsn) for lsn in (1, 2, 3, 4)]
-    assert replica.first_gap() == (5, 6)
+    assert replica.find_first_gap() == (5, 6)
 
 
 def test_a_replica_ignores_events_of_another_volume() -> None:
@@ -312,16 +312,16 @@ def test_a_replica_ignores_events_of_another_volume() -> None:
     replica.on_redo(batch(1, 1))
     replica.on_announcement(announcement(E1, 1))
     replica.on_reply(ack("a1", 1), [batch(1, 1)])
-    assert (pop_ranges(replica), replica.durable_lsn, replica.buffered()) == ([], 0, (0, 0))
+    assert (pop_ranges(replica), replica.durable_lsn, replica.count_buffered()) == ([], 0, (0, 0))
 
 
 def test_the_lag_is_the_time_from_durable_to_visible_and_keeps_a_bounded_number_of_stamps() -> None:
     lag = LagMeter()
     for lsn in range(1, 2 * STAMPS_MAX):
         lag.on_durable(lsn, 1000 + 10 * lsn)
-    assert (len(lag._waiting), lag.behind_ms(1050)) == (STAMPS_MAX, 40)
+    assert (len(lag._waiting), lag.compute_lag_ms(1050)) == (STAMPS_MAX, 40)
     lag.on_applied(1, 1052)
-    assert (lag.last_ms, lag.behind_ms(1070)) == (42, 50)
+    assert (lag.last_ms, lag.compute_lag_ms(1070)) == (42, 50)
 
 
 class Applied(list[ConsistencyPoint]):
@@ -351,16 +351,16 @@ async def test_a_replica_catches_up_from_a_log_and_then_follows(volume: InProces
         large = [(b"%d" % number).ljust(1000) for number in range(2000)]
         await writer.append(large)
         async with following(volume, name="r1") as (replica, applied):
-            await replica.reached(writer.durable_lsn, timeout_s=30.0)
+            await replica.wait_for_lsn(writer.durable_lsn, timeout_s=30.0)
             last = await writer.append([b"late", b"later"])
-            assert await replica.reached(last.last_lsn, timeout_s=30.0) == last.last_lsn
+            assert await replica.wait_for_lsn(last.last_lsn, timeout_s=30.0) == last.last_lsn
             assert [len(point.records) for point in applied] == [*[1] * 20, 2000, 2]
             assert applied.records == [*(f"early {n}".encode() for n in range(20)), *large, b"late", b"later"]
             assert replica.read_point == last.last_lsn
             assert replica.lag.records == 0
             assert replica.lag.seconds is not None
             with pytest.raises(ReplicaBehindError, match=r"applied LSN 2022 but not LSN 2023 after 0.1 s"):
-                await replica.reached(2023, timeout_s=0.1)
+                await replica.wait_for_lsn(2023, timeout_s=0.1)
         async with following(volume, start_lsn=last.last_lsn - 1) as (_, applied):
             await eventually(lambda: applied.records == [b"later"], "the rest of the last append comes")
 
@@ -369,12 +369,12 @@ async def test_a_replica_leaves_a_partition_that_stops_delivering(volume: InProc
     faulty = FaultyBus(volume.bus)
     async with volume.writer() as writer, following(volume, faulty, zone="b") as (replica, applied):
         assert replica.node == "b1"
-        await replica.reached((await writer.append([b"heard"])).last_lsn)
+        await replica.wait_for_lsn((await writer.append([b"heard"])).last_lsn)
         faulty.silence(placement.topics("default").redo, ["b1"])
         wrote = await writer.append([b"not heard"])
-        await replica.reached(wrote.last_lsn)  # announced, and read from a log
+        await replica.wait_for_lsn(wrote.last_lsn)  # announced, and read from a log
         await eventually(lambda: replica.node == "b2", "another node is followed")
-        await replica.reached((await writer.append([b"heard again"])).last_lsn)
+        await replica.wait_for_lsn((await writer.append([b"heard again"])).last_lsn)
         assert applied.records == [b"heard", b"not heard", b"heard again"]
 
 
@@ -383,7 +383,7 @@ async def test_a_replica_begins_in_another_zone_if_its_own_is_down(volume: InPro
     await volume.stop("a1", "a2")
     async with volume.writer(), following(volume, zone="a") as (replica, applied):
         assert replica.node == "b1"
-        await replica.reached(1)
+        await replica.wait_for_lsn(1)
         assert applied.records == [b"one"]
 
 
@@ -394,7 +394,7 @@ async def test_an_error_in_apply_stops_the_replica_and_reaches_all_waiters(volum
     async with volume.writer() as writer, following(volume, apply=reject) as (replica, _):
         wrote = await writer.append([b"one"])
         with pytest.raises(ArithmeticError, match="LSN 1"):
-            await replica.reached(wrote.last_lsn)
+            await replica.wait_for_lsn(wrote.last_lsn)
         with pytest.raises(ArithmeticError):
             await replica.wait_closed()
         assert replica.read_point == 0
@@ -425,7 +425,7 @@ async def test_a_change_of_node_does_not_interrupt_apply(volume: InProcessVolume
 
 
 async def test_a_replica_of_new_records_begins_at_the_announced_lsn_if_no_node_responds(tmp_path: Path) -> None:
-    async with in_process_cluster.open_volume(tmp_path, *topics.specs()) as volume:
+    async with in_process_cluster.open_volume(tmp_path, *topics.build_specs()) as volume:
         await publisher.Publisher(volume.bus, source="/test").publish(announcement(E1, 7))
         with mock.patch.object(node_client.NodeClient, "request_all", return_value={}):
             async with following(volume, start_lsn=None) as (replica, _):
@@ -438,19 +438,23 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
     async with volume.writer() as writer:
         read_points = writer.read_points.points
         async with following(volume, name="r1") as (replica, _):
-            await replica.reached((await writer.append([b"one"])).last_lsn)
-            with replica.reading() as point, writer.read_points.reading(writer.durable_lsn):
-                await replica.reached((await writer.append([b"two"])).last_lsn)
+            await replica.wait_for_lsn((await writer.append([b"one"])).last_lsn)
+            with replica.pin_read_point() as point, writer.read_points.pin_lsn(writer.durable_lsn):
+                await replica.wait_for_lsn((await writer.append([b"two"])).last_lsn)
                 assert point() == 1
-                await eventually(lambda: read_points.readers().get("r1") == 1, "the writer counts the replica's read")
-                assert sorted(read_points.readers().values()) == [1, 1]
+                await eventually(
+                    lambda: read_points.get_reader_lsns().get("r1") == 1, "the writer counts the replica's read"
+                )
+                assert sorted(read_points.get_reader_lsns().values()) == [1, 1]
                 writer.redo.low_water = lambda durable_lsn: 2  # as if it had been silent for ten seconds
                 await writer.append([b"three"])
                 await eventually(lambda: replica.core.low_water_lsn == 2, "replicas hear of the mark")
                 with pytest.raises(ReadPointLostError, match=r"r1 reads at LSN 1, but .* states from LSN 2 on"):
                     point()
-            await eventually(lambda: read_points.readers() == {"r1": 3}, "the replica reads the newest state again")
-        await eventually(lambda: not read_points.readers(), "one that stops says so")
+            await eventually(
+                lambda: read_points.get_reader_lsns() == {"r1": 3}, "the replica reads the newest state again"
+            )
+        await eventually(lambda: not read_points.get_reader_lsns(), "one that stops says so")
 
 
 def test_control_characters_of_a_record_do_not_reach_the_terminal() -> None:

@@ -65,8 +65,8 @@ def test_no_file_of_a_node_holds_a_payload_and_readers_get_all() -> None:
             assert MARK not in data, name
             assert not any(key.plaintext in data for key in world.keys["a1"].created), name
         rotate(world)
-        rewriter = world.nodes["a1"].rewriter()
-        for segment_key in rewriter.stale():
+        rewriter = world.nodes["a1"].create_rewriter()
+        for segment_key in rewriter.list_stale_segments():
             assert all(payloads(world) == before for _ in rewriter.rewrite(segment_key.segment)), (
                 "reads go on meanwhile"
             )
@@ -80,7 +80,7 @@ def test_a_flipped_bit_anywhere_is_found_and_never_read_as_something_else() -> N
     disk, keys = LossyDisk(), Keys(1)
     node_log = log(disk, keys.keyring())
     list(node_log.replay())
-    location = node_log.next_location()
+    location = node_log.prepare_next_location()
     node_log.append([frames.FrameEntry(frames.EntryKind.BATCH, 7, MARK)])
     path = disk.segments()[0]
     original = disk.open(path).read_at(0, disk.size(path))
@@ -121,7 +121,7 @@ def full(request: pytest.FixtureRequest) -> World:
     world = build_world()
     if request.param == "re-encrypted":
         rotate(world)
-        simulated_nodes.rewrite(world.nodes["a1"].rewriter())
+        simulated_nodes.rewrite(world.nodes["a1"].create_rewriter())
         rotate(world, reencrypt=False)
     return world
 
@@ -206,7 +206,7 @@ def test_no_nonce_is_used_twice_under_one_key_whatever_crashes(steps: list[str],
         node_log, keyring = start()
         for step in steps:
             if step == "write":
-                node_log.next_location()
+                node_log.prepare_next_location()
                 node_log.append([frames.FrameEntry(frames.EntryKind.BATCH, 1, rng.randbytes(rng.randrange(200)))])
             elif step == "rotate":
                 keyring.use(keys.fresh(), reencrypt=True)
@@ -240,7 +240,7 @@ def ids(disk: LossyDisk) -> list[str]:
     """The data key of each segment; empty for one in plain."""
     return [
         segment_key.envelope.data_key_id if segment_key.envelope else ""
-        for segment_key in reencryption.segments(disk, A1)
+        for segment_key in reencryption.list_segment_keys(disk, A1)
     ]
 
 
@@ -255,7 +255,7 @@ def write_segments(keyring: Keyring | None) -> LossyDisk:
     node_log = log(disk, keyring, size=700)
     list(node_log.replay())
     for number in range(6):
-        node_log.next_location()
+        node_log.prepare_next_location()
         node_log.append([frames.FrameEntry(frames.EntryKind.BATCH, number, MARK * 20)])
     disk.sync_directory(A1)
     return disk
@@ -282,7 +282,7 @@ def test_a_crash_at_any_call_of_rewriting_loses_nothing_and_the_next_start_finis
         disk.before = lambda: None
         if crashed and power:
             disk.lose_power(random.Random(calls))
-        newest = reencryption.segments(disk, A1)[-1]
+        newest = reencryption.list_segment_keys(disk, A1)[-1]
         if newest.envelope is None or newest.envelope.data_key != new.blob:
             continue  # the rotation was not finished, so it got no reply
         keyring = Keyring([old], current=new, reencrypt=newest.reencrypt)
@@ -303,12 +303,12 @@ def test_a_full_disk_stops_rewriting_and_harms_nothing() -> None:
     everything, before = payloads(world), ids(world.disks["a1"])
     world.disks["a1"].room_bytes = 2000
     with pytest.raises(DiskFullError, match="not enough disk space in /volume/a1 to re-encrypt segment 1"):
-        simulated_nodes.rewrite(world.nodes["a1"].rewriter())
+        simulated_nodes.rewrite(world.nodes["a1"].create_rewriter())
     world.disks["a1"].room_bytes = None
     assert ids(world.disks["a1"]) == before
     assert not [name for name in world.disks["a1"].names(A1) if name.endswith(".new")]
     assert payloads(world) == everything
-    simulated_nodes.rewrite(world.nodes["a1"].rewriter())
+    simulated_nodes.rewrite(world.nodes["a1"].create_rewriter())
     assert payloads(world) == everything
 
 
@@ -318,16 +318,16 @@ def test_a_damaged_segment_is_named_and_stays_as_it_is(full: World) -> None:
     disk.damage(path, disk.size(path) // 2)
     rotate(full)
     before = disk.open(path).read_at(0, 1 << 20)
-    rewriter = full.nodes["a1"].rewriter()
-    for segment_key in rewriter.stale():
+    rewriter = full.nodes["a1"].create_rewriter()
+    for segment_key in rewriter.list_stale_segments():
         if segment_key.segment == 2:
             with pytest.raises(LogDamagedError, match=r"00000002\.seg: .* keeps its old data key"):
                 list(rewriter.rewrite(2))
         else:
             list(rewriter.rewrite(segment_key.segment))
     assert disk.open(path).read_at(0, 1 << 20) == before
-    assert [segment_key.segment for segment_key in rewriter.stale()] == [2]
-    assert full.nodes["a1"].segment_repair().log.suspects == {2}
+    assert [segment_key.segment for segment_key in rewriter.list_stale_segments()] == [2]
+    assert full.nodes["a1"].create_segment_repair().log.suspects == {2}
 
 
 async def test_reencryption_goes_on_once_a_damaged_segment_is_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -341,7 +341,7 @@ async def test_reencryption_goes_on_once_a_damaged_segment_is_repaired(monkeypat
             running = tasks.create_task(keys.run())
             await eventually(lambda: any(log_entry.get("failed") for log_entry in logs), "one segment is left")
             world.disks["a1"].damage(A1 / "00000001.seg", 2000)  # flips the bit back
-            await eventually(lambda: not world.nodes["a1"].rewriter().stale(), "none is left")
+            await eventually(lambda: not world.nodes["a1"].create_rewriter().list_stale_segments(), "none is left")
             running.cancel()
 
 
@@ -359,7 +359,7 @@ ALIAS = "alias/volume"
 async def volume(kms: System) -> AsyncIterator[InProcessVolume]:
     cluster = InProcessVolume(kms.bus, kms.data_dir)
     cluster.options = {"kms-key": ALIAS, "gateway-url": kms.url}
-    await kms.bus.create_topics(topics.specs())
+    await kms.bus.create_topics(topics.build_specs())
     try:
         yield cluster
     finally:
@@ -400,7 +400,7 @@ async def test_six_nodes_are_encrypted(kms: System, volume: InProcessVolume, mon
         (use,) = (await keys(volume, "a1")).keys
         assert (use.current, use.files) == (True, 2)
         assert use.data_key != before["a1"][0].data_key
-        announced = await topics.last_records(volume.bus, placement.topics("default").membership, 100)
+        announced = await topics.read_last_records(volume.bus, placement.topics("default").membership, 100)
         assert any(use.data_key.encode() in (record.value or b"") for record in announced), "new nodes learn of it"
         await volume.stop("a1")
         await volume.start("a1")

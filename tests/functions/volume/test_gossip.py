@@ -45,7 +45,7 @@ def wait_for_request(
 ) -> tuple[float, PeerRequest]:
     """When the first question comes, looking ten times a second; it must come before `until`."""
     for tick in range(round(start * 10), round(until * 10)):
-        if (request := gossip_plan.due(summary, tick / 10)) is not None:
+        if (request := gossip_plan.poll_request(summary, tick / 10)) is not None:
             return tick / 10, request
     raise AssertionError(f"nobody was asked until {until}")
 
@@ -56,20 +56,22 @@ def test_a_lasting_gap_is_filled_with_one_request_at_a_time() -> None:
     at, first = wait_for_request(gossip_plan, log_summary(10, missing=20), until=7.0)
     assert at >= TIMING.delay_s
     assert (first.records, first.peer in PEERS) == (0, True)
-    assert gossip_plan.due(log_summary(10, missing=20), at) is None, "one is outstanding"
+    assert gossip_plan.poll_request(log_summary(10, missing=20), at) is None, "one is outstanding"
     gossip_plan.on_reply(first, ack(first.peer, 50), log_summary(10, missing=20))
-    assert gossip_plan.due(log_summary(10, missing=20), at) == (first.peer, 11, 10)
+    assert gossip_plan.poll_request(log_summary(10, missing=20), at) == (first.peer, 11, 10)
     gossip_plan.on_reply(PeerRequest(first.peer, 11, 10), ack(first.peer, 50), log_summary(15, missing=20))
-    assert gossip_plan.due(log_summary(15, missing=20), at) == (first.peer, 16, 5), "it goes on at once"
+    assert gossip_plan.poll_request(log_summary(15, missing=20), at) == (first.peer, 16, 5), "it goes on at once"
     gossip_plan.on_reply(PeerRequest(first.peer, 16, 5), ack(first.peer, 50), log_summary(20))
-    assert all(gossip_plan.due(log_summary(20 + tick), tick / 10) is None for tick in range(600)), (
+    assert all(gossip_plan.poll_request(log_summary(20 + tick), tick / 10) is None for tick in range(600)), (
         "what flows is nobody's gap"
     )
 
 
 def test_a_node_whose_partition_still_delivers_sends_no_status_requests() -> None:
     gossip_plan = plan()
-    assert all(gossip_plan.due(log_summary(10 + tick, position=tick), tick / 10) is None for tick in range(600))
+    assert all(
+        gossip_plan.poll_request(log_summary(10 + tick, position=tick), tick / 10) is None for tick in range(600)
+    )
     wait_for_request(gossip_plan, log_summary(609, position=599), until=67.0, start=60.0)
 
 
@@ -92,7 +94,7 @@ def test_only_the_epochs_records_count(
         epoch_start_source=E1,
         epoch_start_upper_lsn=start_lsn + 100,
     )
-    events = gossip.events_from_reply(
+    events = gossip.convert_reply_to_events(
         reply, [batch(11, 20, epoch=E1)], log_summary(10, epoch=mine_epoch, knows_start=knows_start)
     )
     leads = epoch == log_epoch >= mine_epoch
@@ -172,7 +174,7 @@ def test_a_node_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_
     now, request = wait_for_request(gossip_plan, log_summary(20), until=now + 60.0, start=now)
     assert request.records == 0
     gossip_plan.on_reply(request, ack(request.peer, 50), log_summary(20))
-    assert gossip_plan.due(log_summary(20), now) == PeerRequest(request.peer, 21, 30)
+    assert gossip_plan.poll_request(log_summary(20), now) == PeerRequest(request.peer, 21, 30)
 
 
 def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_that_is_filled() -> None:
@@ -184,11 +186,11 @@ def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
     now, request = wait_for_request(gossip_plan, summary, until=now + 60.0, start=now)
     assert request == PeerRequest("b1"), "the others have no more"
     gossip_plan.on_reply(request, ack("b1", 20), summary)
-    assert gossip_plan.due(summary, now) == PeerRequest("b1", 13, 8)
+    assert gossip_plan.poll_request(summary, now) == PeerRequest("b1", 13, 8)
     gossip_plan.on_reply(PeerRequest("b1", 13, 8), ack("b1", 20), log_summary(20))
     now, request = wait_for_request(gossip_plan, log_summary(20), until=now + 60.0, start=now)
     gossip_plan.on_reply(request, ack("b1", 20), log_summary(20))
-    assert all(gossip_plan.due(log_summary(20), now + tick) is None for tick in range(5000))
+    assert all(gossip_plan.poll_request(log_summary(20), now + tick) is None for tick in range(5000))
 
 
 @pytest.mark.slow

@@ -33,7 +33,7 @@ from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, Availability, 
 from sixfold_functions.volume.protocol.reconfiguration import (
     REMOVAL_NOTIFICATIONS_MAX,
     MembershipNotifier,
-    next_membership,
+    plan_next_membership,
 )
 from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
@@ -166,12 +166,12 @@ def test_a_version_is_committed_by_a_write_quorum_of_each_set_that_holds_everyth
     assert tracker.durable_lsn == 9
     tracker.set_membership(joint)
     for node, lsn in (("a1", 9), ("a2", 9), ("b1", 9), ("b2", 9), ("c1", 8)):
-        assert next_membership(tracker) is None
+        assert plan_next_membership(tracker) is None
         tracker.on_ack(ack_with_membership(joint, node, lsn, sequence=2))
     tracker.on_ack(ack_with_membership(joint, "a3", 9, joining=True))
-    assert next_membership(tracker) is None, "of the new set a1, b1 and b2 hold it"
+    assert plan_next_membership(tracker) is None, "of the new set a1, b1 and b2 hold it"
     tracker.on_ack(ack_with_membership(joint, "c1", 9, sequence=3))
-    assert next_membership(tracker) == joint.commit()
+    assert plan_next_membership(tracker) == joint.commit()
 
 
 def test_the_second_step_comes_once_the_new_node_counts() -> None:
@@ -180,14 +180,14 @@ def test_the_second_step_comes_once_the_new_node_counts() -> None:
     for node in ("a1", "b1", "b2", "c1"):
         tracker.on_ack(ack_with_membership(joint, node, 9))
     tracker.on_ack(ack_with_membership(joint, "a3", 0, joining=True))
-    assert next_membership(tracker) is None
+    assert plan_next_membership(tracker) is None
     tracker.on_ack(ack_with_membership(joint, "a3", 9, sequence=2))
-    final = next_membership(tracker)
+    final = plan_next_membership(tracker)
     assert final == joint.finish_replacement()
     tracker.set_membership(final)
     for node in ("a1", "b1", "b2", "c1"):
         tracker.on_ack(ack_with_membership(final, node, 9, sequence=2))
-    assert next_membership(tracker) == final.commit()
+    assert plan_next_membership(tracker) == final.commit()
     tracker.set_membership(final.commit())
     for node in ("a1", "b1"):
         tracker.on_ack(ack_with_membership(final, node, 20, sequence=3))
@@ -202,19 +202,21 @@ def test_nodes_are_notified_until_they_have_the_membership() -> None:
     tracker = QuorumTracker(epoch=E1)
     for node in ("a1", "b1"):
         tracker.on_ack(ack(node, 9))
-    assert notifier.due(tracker, 0.0) == []
+    assert notifier.poll_due_nodes(tracker, 0.0) == []
     tracker.set_membership(joint)
-    assert notifier.due(tracker, 0.0) == ["a1", "b1"]
-    assert notifier.due(tracker, 0.5) == []
+    assert notifier.poll_due_nodes(tracker, 0.0) == ["a1", "b1"]
+    assert notifier.poll_due_nodes(tracker, 0.5) == []
     tracker.on_ack(ack_with_membership(joint, "a1", 9, sequence=2))
-    assert notifier.due(tracker, 1.5) == []
-    assert notifier.due(tracker, 2.5) == ["b1"]
-    assert notifier.due(tracker, 4.5) == [], "it says nothing any more"
+    assert notifier.poll_due_nodes(tracker, 1.5) == []
+    assert notifier.poll_due_nodes(tracker, 2.5) == ["b1"]
+    assert notifier.poll_due_nodes(tracker, 4.5) == [], "it says nothing any more"
     tracker.on_ack(ack("b1", 10, sequence=2))
-    assert notifier.due(tracker, 4.6) == ["b1"]
+    assert notifier.poll_due_nodes(tracker, 4.6) == ["b1"]
     tracker.set_membership(joint.commit())
-    assert notifier.due(tracker, 4.7) == ["a1", "b1"]
-    assert all(notifier.due(tracker, 60.0 * minute) for minute in range(1, 24 * 60)), "they are silent for a day"
+    assert notifier.poll_due_nodes(tracker, 4.7) == ["a1", "b1"]
+    assert all(notifier.poll_due_nodes(tracker, 60.0 * minute) for minute in range(1, 24 * 60)), (
+        "they are silent for a day"
+    )
 
 
 def test_a_removed_node_is_notified_a_few_times_and_again_after_its_next_ack() -> None:
@@ -225,10 +227,10 @@ def test_a_removed_node_is_notified_a_few_times_and_again_after_its_next_ack() -
     tracker = QuorumTracker(epoch=E1, membership=final)
     for node in ("a2", "a4"):
         notifier.on_non_member_ack(ack(node, 9))
-    notified = [notifier.due(tracker, 100.0 * hour) for hour in range(20)]
+    notified = [notifier.poll_due_nodes(tracker, 100.0 * hour) for hour in range(20)]
     assert notified == [["a2"]] * REMOVAL_NOTIFICATIONS_MAX + [[]] * (20 - REMOVAL_NOTIFICATIONS_MAX)
     notifier.on_non_member_ack(ack("a2", 9, incarnation=2))
-    assert notifier.due(tracker, 3000.0) == ["a2"]
+    assert notifier.poll_due_nodes(tracker, 3000.0) == ["a2"]
 
 
 def report(recovery: Recovery, node: str, members: Membership = INITIAL) -> None:
@@ -243,7 +245,7 @@ def test_a_recovery_adopts_a_newer_membership_and_waits_for_its_members() -> Non
     report(recovery, "a1", joint)
     report(recovery, "a2")
     report(recovery, "b1")
-    assert (recovery.state, recovery.nodes_with_newer_membership()) == (RecoveryState.BUMPING, ["a1"])
+    assert (recovery.state, recovery.list_nodes_with_newer_membership()) == (RecoveryState.BUMPING, ["a1"])
     assert recovery.update_membership(joint, 0.0), "of the new set only a1 and b1 have reported"
     assert not recovery.update_membership(joint, 0.0)
     report(recovery, "a3", joint)
@@ -277,7 +279,7 @@ def test_a_node_keeps_the_newest_membership_and_ignores_a_superseded_writer() ->
     assert acceptor.apply(membership(joint.with_epoch(E1)), 0)
     assert not acceptor.apply(membership(joint.with_epoch(E1)), 0), "nothing new"
     assert acceptor.apply(membership(joint.with_epoch(E1).commit()), 0)
-    assert acceptor.acknowledgement().membership_version == 1
+    assert acceptor.build_acknowledgement().membership_version == 1
     assert acceptor.apply(membership(INITIAL.with_epoch(E2)), 0), "a later writer had not heard of it"
     assert acceptor.epoch == E2
     assert acceptor.membership.sets == (NODES,)
@@ -321,7 +323,7 @@ def test_availability_follows_from_the_nodes_that_respond(drawing: str, power: A
     marks = drawing.replace(" ", "")
     membership = INITIAL if len(marks) == len(NODES) else INITIAL.start_replacement("a2")
     responding = [node for node, mark in zip(sorted(membership.members), marks, strict=True) if mark == "#"]
-    assert FOUR_OF_SIX.availability(responding, membership.quorum_sets) is power
+    assert FOUR_OF_SIX.compute_availability(responding, membership.quorum_sets) is power
 
 
 @pytest.mark.parametrize(
@@ -341,7 +343,10 @@ def test_availability_follows_from_the_nodes_that_respond(drawing: str, power: A
     ],
 )
 def test_the_durable_lsn_is_the_fourth_highest_in_each_set(members: Membership, lsns: list[int], durable: int) -> None:
-    assert FOUR_OF_SIX.joint_durable_lsn(dict(zip(members.members, lsns, strict=False)), members.quorum_sets) == durable
+    assert (
+        FOUR_OF_SIX.compute_joint_durable_lsn(dict(zip(members.members, lsns, strict=False)), members.quorum_sets)
+        == durable
+    )
 
 
 def test_a_write_quorum_of_three_is_known_to_be_unsafe() -> None:
@@ -426,11 +431,11 @@ async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
 
             await eventually(lambda: sorted(early.nodes) == sorted(AFTER), "the replica learns of it")
             appended = await writer.append([b"more"])
-            assert await early.reached(appended.last_lsn, timeout_s=30.0) == appended.last_lsn
+            assert await early.wait_for_lsn(appended.last_lsn, timeout_s=30.0) == appended.last_lsn
             assert early.node in AFTER
             async with test_client.following(volume, name="late", zone="a") as (late, all_of_it):
                 assert (sorted(late.nodes), late.responding_nodes) == (sorted(AFTER), 6)
-                await late.reached(appended.last_lsn, timeout_s=30.0)
+                await late.wait_for_lsn(appended.last_lsn, timeout_s=30.0)
                 assert all_of_it.records == applied.records
 
             await eventually(lambda: volume.is_caught_up(appended.last_lsn), "all are level", 60.0)
@@ -442,7 +447,7 @@ async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
             )
         await volume.start("a2")
         await eventually(lambda: volume.has_finished("a2"), "it ends again")
-        assert await discovery.current(volume.bus, volume.registry) == [{"node": node} for node in AFTER]
+        assert await discovery.list_processes(volume.bus, volume.registry) == [{"node": node} for node in AFTER]
         async with volume.writer("next", LONG_TIMEOUTS) as successor:
             assert successor.recovery.membership.version == 2
             assert (await successor.append([b"by the next writer"])).first_lsn == appended.last_lsn + 1

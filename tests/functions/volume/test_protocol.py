@@ -11,7 +11,7 @@ from sixfold.testing import Harness
 from sixfold_events.types.volume import VolumeRedoBatch, VolumeStatusChanged
 from sixfold_functions.volume.handlers import track
 from sixfold_functions.volume.protocol.acceptor import Acceptor, Redo
-from sixfold_functions.volume.protocol.epoch import format_epoch, make_epoch, next_epoch
+from sixfold_functions.volume.protocol.epoch import compute_next_epoch, format_epoch, make_epoch
 from sixfold_functions.volume.protocol.gossip import summarize
 from sixfold_functions.volume.protocol.log import ISLANDS_MAX
 from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
@@ -79,12 +79,12 @@ def test_an_append_waits_until_it_is_wholly_in_batches_and_can_be_withdrawn_only
     writer_sequencer.offer(cut)
     writer_sequencer.offer(second)
     batches(writer_sequencer)
-    assert (cut.batched_count, writer_sequencer.waiting()) == (2, (2, 9))
+    assert (cut.batched_count, writer_sequencer.count_waiting()) == (2, (2, 9))
     assert (writer_sequencer.withdraw(second), writer_sequencer.withdraw(cut)) == (True, False)
-    assert (writer_sequencer.unfinished(), writer_sequencer.waiting()) == ([cut], (1, 6))
+    assert (writer_sequencer.list_unfinished(), writer_sequencer.count_waiting()) == ([cut], (1, 6))
     writer_sequencer.on_durable(2)
     batches(writer_sequencer)
-    assert writer_sequencer.waiting() == (0, 0)
+    assert writer_sequencer.count_waiting() == (0, 0)
 
 
 def test_a_request_travels_with_its_last_record() -> None:
@@ -105,8 +105,8 @@ def test_timestamps_never_decrease_and_stay_above_the_last_heartbeat() -> None:
         assert batch is not None
         stamps.append(batch.committed_at_ms)
     assert stamps == [1_001, 1_200, 1_200]
-    assert writer_sequencer.heartbeat_timestamp(1_150) == 1_200
-    assert writer_sequencer.next_timestamp(1_150) == 1_201
+    assert writer_sequencer.issue_heartbeat_timestamp(1_150) == 1_200
+    assert writer_sequencer.issue_timestamp(1_150) == 1_201
 
 
 NODES = ("a1", "a2", "b1", "b2", "c1", "c2")
@@ -140,8 +140,8 @@ def test_the_source_is_chosen_by_epoch_first_and_by_lsn_second() -> None:
 
 
 def test_two_writers_that_start_together_have_different_epochs() -> None:
-    assert next_epoch(E1, 1) != next_epoch(E1, 2)
-    assert next_epoch(E1, 0) > make_epoch(1, (1 << 32) - 1)
+    assert compute_next_epoch(E1, 1) != compute_next_epoch(E1, 2)
+    assert compute_next_epoch(E1, 0) > make_epoch(1, (1 << 32) - 1)
     assert format_epoch(make_epoch(7, 0xC0FFEE)) == "7.00c0ffee"
 
 
@@ -149,39 +149,39 @@ def test_a_gap_is_filled_when_it_persists_and_again_without_progress() -> None:
     plan = RepairPlan(delay_s=0.2, retry_s=2.0)
     acks = {"a1": ack("a1", 2, missing=(3, 4))}
     plan.on_ack(acks["a1"], E1, 0.0)
-    assert plan.due(acks, 0.1) == []
-    assert plan.due(acks, 0.3) == [RepairAction("a1", 3, 4)]
+    assert plan.poll_actions(acks, 0.1) == []
+    assert plan.poll_actions(acks, 0.3) == [RepairAction("a1", 3, 4)]
     plan.on_ack(acks["a1"], E1, 0.9)
-    assert plan.due(acks, 1.0) == []
-    assert plan.due(acks, 2.5, busy=["a1"]) == []
-    assert plan.due(acks, 2.5) == [RepairAction("a1", 3, 4)]
+    assert plan.poll_actions(acks, 1.0) == []
+    assert plan.poll_actions(acks, 2.5, busy=["a1"]) == []
+    assert plan.poll_actions(acks, 2.5) == [RepairAction("a1", 3, 4)]
     plan.on_ack(ack("a1", 4), E1, 3.0)
-    assert plan.due({"a1": ack("a1", 4)}, 9.0) == []
+    assert plan.poll_actions({"a1": ack("a1", 4)}, 9.0) == []
 
 
 def test_an_unresponsive_node_gets_periodic_probes_and_no_data() -> None:
     plan = RepairPlan(retry_s=2.0, silence_s_max=60.0)
     acks = {"a1": ack("a1", 0, missing=(1, 1000))}
     plan.on_ack(acks["a1"], E1, 0.0)
-    sent = [(now, fill) for now in range(1, 500) for fill in plan.due(acks, float(now))]
+    sent = [(now, fill) for now in range(1, 500) for fill in plan.poll_actions(acks, float(now))]
     assert sent[0] == (1, RepairAction("a1", 1, 1000))
     assert {fill for _, fill in sent[1:]} == {RepairAction("a1", truncation=True)}
     assert 8 <= len(sent) <= 16
     plan.on_ack(acks["a1"], E1, 500.0)
-    assert plan.due(acks, 600.0) == [RepairAction("a1", 1, 1000)]
-    assert all(plan.due(acks, 60.0 * minute) for minute in range(11, 24 * 60)), "it is silent for a day"
+    assert plan.poll_actions(acks, 600.0) == [RepairAction("a1", 1, 1000)]
+    assert all(plan.poll_actions(acks, 60.0 * minute) for minute in range(11, 24 * 60)), "it is silent for a day"
 
 
 def test_a_node_that_lost_its_log_is_admitted_when_it_lacks_nothing() -> None:
     plan = RepairPlan(delay_s=0.2)
     acks = {"a1": ack("a1", 0, epoch=E2, log_epoch=0, missing=(1, 9), joining=True)}
     plan.on_ack(acks["a1"], E2, 0.0)
-    assert plan.due(acks, 0.0) == [RepairAction("a1", 1, 9)]
+    assert plan.poll_actions(acks, 0.0) == [RepairAction("a1", 1, 9)]
     acks = {"a1": ack("a1", 9, epoch=E2, joining=True)}
     plan.on_ack(acks["a1"], E2, 1.0)
-    assert plan.due(acks, 1.5) == [RepairAction("a1", admission=True)]
+    assert plan.poll_actions(acks, 1.5) == [RepairAction("a1", admission=True)]
     plan.on_ack(ack("a1", 9, epoch=E2), E2, 2.0)
-    assert plan.nodes() == []
+    assert plan.list_nodes() == []
 
 
 def test_a_node_that_lost_its_log_counts_neither_for_a_write_nor_for_a_recovery() -> None:
@@ -255,10 +255,10 @@ FRESH = (bump(E1), truncation(E1, 0, source=0))
 def test_a_batch_of_an_unknown_newer_epoch_fences_but_does_not_count() -> None:
     """The broker may have lost a bump and a truncation."""
     acceptor = build_acceptor(*FRESH, batch(1, 2), batch(3, 3, epoch=E2, back=E1))
-    node_ack = acceptor.acknowledgement()
+    node_ack = acceptor.build_acknowledgement()
     assert (node_ack.epoch, node_ack.log_epoch, node_ack.complete_lsn) == (E2, E1, 2)
     acceptor.apply(truncation(E2, 2, source=E1), 9)
-    node_ack = acceptor.acknowledgement()
+    node_ack = acceptor.build_acknowledgement()
     assert (node_ack.log_epoch, node_ack.complete_lsn) == (E2, 3)
 
 
@@ -279,12 +279,12 @@ def test_durable_records_of_another_history_replace_a_copys_own_as_soon_as_all_o
         ]
     ):
         assert acceptor.apply(event, location)
-        assert acceptor.acknowledgement().complete_lsn == complete
-    node_ack = acceptor.acknowledgement()
+        assert acceptor.build_acknowledgement().complete_lsn == complete
+    node_ack = acceptor.build_acknowledgement()
     assert (node_ack.log_epoch, node_ack.missing_first_lsn) == (E1, 11)
     acceptor.apply(bump(E3 + 1), 51)
     acceptor.apply(truncation(E3 + 1, 99, source=E2), 52)
-    assert acceptor.acknowledgement().missing_first_lsn == 10, "the next writer continues there"
+    assert acceptor.build_acknowledgement().missing_first_lsn == 10, "the next writer continues there"
 
 
 def test_a_node_holds_only_what_may_still_change() -> None:
@@ -307,7 +307,7 @@ def test_a_dropped_batch_beyond_a_gap_is_reported_missing_later() -> None:
         acceptor.apply(batch(lsn, lsn), lsn)
     assert len(acceptor.state().prefix.out_of_order) == ISLANDS_MAX
     acceptor.apply(batch(1, 1), 9)
-    node_ack = acceptor.acknowledgement()
+    node_ack = acceptor.build_acknowledgement()
     assert node_ack.complete_lsn == ISLANDS_MAX + 1
     assert (node_ack.missing_first_lsn, node_ack.missing_last_lsn) == (ISLANDS_MAX + 2, ISLANDS_MAX + 9)
 
@@ -331,7 +331,7 @@ def test_a_recovery_that_annuls_durable_records_is_not_obeyed() -> None:
     acceptor = build_acceptor(*FRESH, batch(1, 2), batch(3, 4, vdl=2), batch(5, 5, vdl=4), bump(E2))
     assert acceptor.apply(truncation(E2, 3, source=E1), 9) is False
     assert acceptor.last_truncation is not None
-    assert acceptor.acknowledgement().complete_lsn == 5
+    assert acceptor.build_acknowledgement().complete_lsn == 5
     late = build_acceptor(*FRESH, batch(1, 2), batch(3, 4, vdl=2))
     late.apply(truncation(E1, 0, source=0), 9)
     assert late.last_truncation is None, "the beginning of its own epoch is old news"
@@ -340,12 +340,12 @@ def test_a_recovery_that_annuls_durable_records_is_not_obeyed() -> None:
 def test_a_node_keeps_the_highest_stamp_that_it_stored() -> None:
     acceptor = build_acceptor(*FRESH, with_timestamp(batch(1, 2), 50))
     assert acceptor.apply(with_timestamp(batch(1, 2), 60), 9) is False  # known
-    assert acceptor.acknowledgement().clock_ms == 50
+    assert acceptor.build_acknowledgement().clock_ms == 50
     assert acceptor.apply(with_timestamp(batch(3, 2, points=[]), 70), 9) is True
     assert acceptor.apply(with_timestamp(batch(3, 2, points=[]), 65), 9) is False
-    assert acceptor.acknowledgement().clock_ms == 70
+    assert acceptor.build_acknowledgement().clock_ms == 70
     acceptor.apply(bump(E2), 10)
-    assert (acceptor.acknowledgement().clock_ms, acceptor.acknowledgement().last_batch_ms) == (70, 0)
+    assert (acceptor.build_acknowledgement().clock_ms, acceptor.build_acknowledgement().last_batch_ms) == (70, 0)
 
 
 def with_timestamp(event: VolumeRedoBatch, committed_at_ms: int) -> VolumeRedoBatch:

@@ -35,9 +35,9 @@ from sixfold_functions.volume.protocol.log import LogEnd, LogEntry, PrefixState
 from sixfold_functions.volume.protocol.retention import (
     ReadPoints,
     RetentionLimits,
-    collectable_lsn,
-    highest_lsn,
-    oldest_needed_segment,
+    compute_collectable_lsn,
+    find_oldest_needed_segment,
+    get_highest_lsn,
 )
 from sixfold_functions.volume.storage import index, scrub
 from sixfold_functions.volume.writer import retention
@@ -45,25 +45,25 @@ from sixfold_functions.volume.writer import retention
 
 def test_without_readers_the_mark_follows_the_durable_lsn_at_a_distance() -> None:
     points = ReadPoints(10.0)
-    assert points.low_water(100, 0.0) == (0, [])
-    assert points.low_water(200, 5.0) == (0, [])
-    assert points.low_water(300, 10.0) == (100, [])
-    assert points.low_water(400, 15.0) == (200, [])
+    assert points.update_low_water(100, 0.0) == (0, [])
+    assert points.update_low_water(200, 5.0) == (0, [])
+    assert points.update_low_water(300, 10.0) == (100, [])
+    assert points.update_low_water(400, 15.0) == (200, [])
 
 
 def test_a_reader_that_is_silent_is_dropped_and_comes_too_late_afterwards() -> None:
     points = ReadPoints(10.0)
-    points.low_water(100, 0.0)
+    points.update_low_water(100, 0.0)
     points.update("r1", 50, 0.0)
     points.update_local("report", 60)
-    assert points.low_water(100, 10.0) == (50, [])
-    assert points.low_water(100, 10.1) == (60, ["r1"])
+    assert points.update_low_water(100, 10.0) == (50, [])
+    assert points.update_low_water(100, 10.1) == (60, ["r1"])
     assert not points.update("r1", 50, 10.2)
-    assert points.readers() == {"report": 60}
+    assert points.get_reader_lsns() == {"report": 60}
     assert points.update("r1", 100, 10.3)
     assert not points.update_local("late", 59)
     points.release("report")
-    assert points.low_water(100, 10.4) == (100, [])
+    assert points.update_low_water(100, 10.4) == (100, [])
 
 
 STEPS = st.tuples(
@@ -74,7 +74,7 @@ STEPS = st.tuples(
 @given(st.lists(STEPS, max_size=60))
 def test_the_low_water_mark_never_decreases_or_passes_a_reader(steps: list[tuple[str, str, int, float]]) -> None:
     points, now, durable, mark = ReadPoints(10.0), 0.0, 0, 0
-    points.low_water(durable, now)
+    points.update_low_water(durable, now)
     alive: dict[str, tuple[int, float]] = {}  # each reader's LSN, and when it was last heard
     for action, reader, written, passed_s in steps:
         lsn, reported_at = alive.get(reader, (durable, now))
@@ -89,7 +89,7 @@ def test_the_low_water_mark_never_decreases_or_passes_a_reader(steps: list[tuple
         elif action == "release":
             points.release(reader)
             alive.pop(reader, None)
-        new_mark, lost = points.low_water(durable, now)
+        new_mark, lost = points.update_low_water(durable, now)
         for name in lost:
             assert now - alive.pop(name)[1] >= 10.0
         assert mark <= new_mark <= min([durable, *(lsn for lsn, _ in alive.values())])
@@ -220,12 +220,12 @@ async def test_a_backup_or_a_replica_that_needs_deleted_records_gets_an_error(vo
         applied: list[ConsistencyPoint] = []
         async with VolumeReplica(volume.bus, registry=volume.registry, apply=applied.append) as late:
             with pytest.raises(RecordsDeletedError, match=r"needs LSN 1, but .* have records from .*start_lsn=None"):
-                await late.reached(1, timeout_s=60.0)
+                await late.wait_for_lsn(1, timeout_s=60.0)
         assert applied == []
         new = VolumeReplica(volume.bus, registry=volume.registry, apply=applied.append, start_lsn=None)
         async with new as replica:
             appended = await writer.append([b"new"])
-            await replica.reached(appended.last_lsn, timeout_s=30.0)
+            await replica.wait_for_lsn(appended.last_lsn, timeout_s=30.0)
         assert applied[-1].records == [b"new"]
 
 
@@ -280,10 +280,10 @@ def test_ages_and_sizes_need_a_unit() -> None:
 
 
 def test_a_backup_is_waited_for_forever_unless_a_limit_is_set() -> None:
-    assert settings.writer_settings({"SIXFOLD_VOLUME_BACKUP_WAIT_HOURS": "1.5"}).backup_wait_s == 5400.0
-    assert settings.writer_settings({}).backup_wait_s == math.inf
+    assert settings.read_writer_settings({"SIXFOLD_VOLUME_BACKUP_WAIT_HOURS": "1.5"}).backup_wait_s == 5400.0
+    assert settings.read_writer_settings({}).backup_wait_s == math.inf
     with pytest.raises(errors.UsageError, match="SIXFOLD_VOLUME_BACKUP_WAIT_HOURS=day: expected a number of hours"):
-        settings.writer_settings({"SIXFOLD_VOLUME_BACKUP_WAIT_HOURS": "day"})
+        settings.read_writer_settings({"SIXFOLD_VOLUME_BACKUP_WAIT_HOURS": "day"})
 
 
 COLLECTED_BYTES = 4_000
@@ -369,7 +369,7 @@ def collected(request: pytest.FixtureRequest) -> TrimmedVolume:
     ],
 )
 def test_a_record_goes_once_none_of_those_who_need_it_does_any_more(changed: dict[str, int], lsn: int) -> None:
-    assert collectable_lsn(NEEDS._replace(**changed)) == lsn
+    assert compute_collectable_lsn(NEEDS._replace(**changed)) == lsn
 
 
 def _entry(first: int, last: int) -> LogEntry[int]:
@@ -378,15 +378,15 @@ def _entry(first: int, last: int) -> LogEntry[int]:
 
 def test_all_that_a_checkpoint_knows_lies_before_it() -> None:
     state = PrefixState(LogEnd(5), [_entry(6, 9)], [], [], None, 99)
-    assert highest_lsn(state) == 9
+    assert get_highest_lsn(state) == 9
     for fields in ({"staged": [_entry(10, 12)]}, {"out_of_order": [_entry(11, 12)]}, {"entries": [_entry(6, 12)]}):
-        assert highest_lsn(msgspec.structs.replace(state, **fields)) == 12
+        assert get_highest_lsn(msgspec.structs.replace(state, **fields)) == 12
 
 
 @pytest.mark.parametrize(("lsn", "first_segment"), [(0, 1), (9, 1), (10, 2), (29, 2), (30, 4), (40, 5), (1000, 5)])
 def test_the_log_begins_with_a_segment_before_which_all_may_go(lsn: int, first_segment: int) -> None:
     highest: dict[int, int | None] = {2: 10, 3: None, 4: 30, 5: 40}
-    assert oldest_needed_segment(1, 5, lsn, lambda segment: highest[segment]) == first_segment
+    assert find_oldest_needed_segment(1, 5, lsn, lambda segment: highest[segment]) == first_segment
 
 
 def test_a_volume_whose_user_keeps_little_takes_bounded_room_however_much_is_written() -> None:
@@ -417,7 +417,7 @@ async def test_a_damaged_row_of_a_deleted_segment_is_deleted_too() -> None:
     trimmed_volume.write(100)
     trimmed_volume.trim(200)
     trimmed_volume.world.disks["a1"].damage(simulated_nodes.A1 / "index", index.ROW_BYTES)
-    node.segment_repair().rows.has_damage = True
+    node.create_segment_repair().rows.has_damage = True
     scrubber = scrub.Scrubber(
         node, mock.Mock(), registry=mock.Mock(), clock=trimmed_volume.world.clock, report=mock.AsyncMock()
     )

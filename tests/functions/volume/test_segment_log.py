@@ -78,7 +78,7 @@ def stored_offsets(disk: Disk) -> list[int]:
 
 def write(node_log: segment_log.SegmentLog, *offsets: int) -> None:
     for offset in offsets:
-        node_log.next_location()
+        node_log.prepare_next_location()
         node_log.append([frames.FrameEntry(frames.EntryKind.BATCH, offset, b"x" * 50)])
 
 
@@ -394,23 +394,23 @@ def test_a_node_has_few_files_open_and_little_in_memory(tmp_path: Path) -> None:
 
 
 def read_back(world: World) -> Scrub:
-    scrub = Scrub(world.nodes["a1"].segment_repair(), ScrubPosition())
-    for _ in scrub.steps():
+    scrub = Scrub(world.nodes["a1"].create_segment_repair(), ScrubPosition())
+    for _ in scrub.iter_steps():
         pass
     return scrub
 
 
 def repair_range(world: World, damage: CorruptRange) -> None:
-    for _ in maintenance.repair_steps(world, world.nodes["a1"].segment_repair(), damage, "a1", placement.NODES):
+    for _ in maintenance.repair_steps(world, world.nodes["a1"].create_segment_repair(), damage, "a1", placement.NODES):
         pass
 
 
 def test_an_intact_log_has_nothing_to_repair() -> None:
     world = build_world()
-    repair = world.nodes["a1"].segment_repair()
+    repair = world.nodes["a1"].create_segment_repair()
     scrub = Scrub(repair, ScrubPosition())
-    total = scrub.total_bytes()
-    assert sum(scrub.steps()) == total
+    total = scrub.count_remaining_bytes()
+    assert sum(scrub.iter_steps()) == total
     assert (scrub.damages, scrub.wrong_rows) == ([], [])
     assert scrub.position.segment == repair.log.newest + 1
     assert scrub.position.row == len(repair.rows)
@@ -460,10 +460,10 @@ def test_a_loss_of_power_while_a_segment_is_repaired_leaves_it_as_it_was(whole: 
     if whole:
         repair_range(world, damage)
     else:
-        next(maintenance.repair_steps(world, world.nodes["a1"].segment_repair(), damage, "a1", placement.NODES))
+        next(maintenance.repair_steps(world, world.nodes["a1"].create_segment_repair(), damage, "a1", placement.NODES))
     world.lose_power("a1")
     world.start("a1")
-    world.nodes["a1"].segment_repair().remove_temporary_files()
+    world.nodes["a1"].create_segment_repair().remove_temporary_files()
     assert [name for name in world.disks["a1"].names(A1) if name.endswith(segment_repair.TEMP_SUFFIX)] == []
     if not whole:
         assert read_back(world).damages == [damage]
@@ -474,8 +474,8 @@ def test_a_loss_of_power_while_a_segment_is_repaired_leaves_it_as_it_was(whole: 
 
 def test_a_batch_of_another_history_is_not_taken() -> None:
     world, damage = build_damaged_world()
-    repair = world.nodes["a1"].segment_repair()
-    (missing,) = [missing_batch for step in repair.missing_batches(damage) for missing_batch in step]
+    repair = world.nodes["a1"].create_segment_repair()
+    (missing,) = [missing_batch for step in repair.iter_missing_batches(damage) for missing_batch in step]
     reply = world.request("b1", missing.first_lsn, 1)
     (batch,) = world.nodes["b1"].decode_batches(reply)
     assert repair.is_same_batch(missing, reply, batch)
@@ -490,7 +490,7 @@ def test_a_batch_of_another_history_is_not_taken() -> None:
 def test_index_rows_that_are_damaged_or_point_to_another_batch_are_rewritten() -> None:
     world = build_world()
     restart(world)
-    repair, before = world.nodes["a1"].segment_repair(), node_snapshot(world)[1]
+    repair, before = world.nodes["a1"].create_segment_repair(), node_snapshot(world)[1]
     repair.rows.sync()
     damaged = [0, 70, 71, 72, len(before) - 1]
     for number in damaged:
@@ -509,7 +509,7 @@ def test_a_segment_whose_start_is_damaged_is_repaired_only_if_unencrypted() -> N
     assert damage.start == 0
     if world.keys:
         with pytest.raises(RepairFailedError, match="its start is damaged"):
-            next(world.nodes["a1"].segment_repair().missing_batches(damage))  # before anything is fetched
+            next(world.nodes["a1"].create_segment_repair().iter_missing_batches(damage))  # before anything is fetched
         return
     repair_range(world, damage)
     assert read_back(world).damages == []
@@ -521,8 +521,8 @@ def test_a_segment_whose_start_is_damaged_is_repaired_only_if_unencrypted() -> N
 def test_rows_that_point_into_known_damage_are_not_taken_for_wrong() -> None:
     world, _ = build_damaged_world()
     scrubber = Scrubber(world.nodes["a1"], mock.Mock(), registry=REGISTRY, clock=StillClock(), report=mock.AsyncMock())
-    scrub = Scrub(world.nodes["a1"].segment_repair(), ScrubPosition())
-    for _ in scrub.steps():
+    scrub = Scrub(world.nodes["a1"].create_segment_repair(), ScrubPosition())
+    for _ in scrub.iter_steps():
         scrubber._record_damage(scrub)  # as in the background
     assert scrubber.damaged == 1
 
@@ -530,7 +530,7 @@ def test_rows_that_point_into_known_damage_are_not_taken_for_wrong() -> None:
 @PLAIN
 def test_segments_may_be_deleted_during_a_repair() -> None:
     world, damage = build_damaged_world()
-    repair, wrong = world.nodes["a1"].segment_repair(), [140]
+    repair, wrong = world.nodes["a1"].create_segment_repair(), [140]
     repair.rows.sync()
     steps = repair_rows(repair, wrong)
     next(steps)

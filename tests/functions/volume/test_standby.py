@@ -23,7 +23,7 @@ from sixfold_functions.volume.writer import standby
 async def test_a_standby_waits_for_silence_on_a_bus_that_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, for_a_minute: str
 ) -> None:
-    async with in_process_cluster.open_volume(tmp_path, *topics.specs("default")) as volume:
+    async with in_process_cluster.open_volume(tmp_path, *topics.build_specs("default")) as volume:
         ack, offsets = [NewRecord(placement.topics("default").acks, b"", partition=0)], volume.bus.offsets
 
         class Clock:
@@ -46,10 +46,10 @@ async def test_a_standby_waits_for_silence_on_a_bus_that_responds(
 
         clock = Clock()
         monkeypatch.setattr(volume.bus, "offsets", failing)
-        await standby.until_no_writer(volume.bus, "default", clock=clock, rng=random.Random(1))
+        await standby.wait_until_no_writer(volume.bus, "default", clock=clock, rng=random.Random(1))
         assert clock.now_s == 0, "a new volume gets its writer at once"
         await volume.bus.publish(ack)
-        await standby.until_no_writer(volume.bus, "default", clock=clock, rng=random.Random(1))
+        await standby.wait_until_no_writer(volume.bus, "default", clock=clock, rng=random.Random(1))
         assert WRITER_SILENT_S <= clock.now_s - 60 <= WRITER_SILENT_S + standby.JITTER_S + 2 * standby.POLL_INTERVAL_S
 
 
@@ -64,7 +64,7 @@ async def test_a_writer_that_was_replaced_waits_and_takes_over_again(
         waits.append(args)
         await silences.get()
 
-    monkeypatch.setattr(standby, "until_no_writer", until_no_writer)
+    monkeypatch.setattr(standby, "wait_until_no_writer", until_no_writer)
     async with in_process_cluster.open_volume(tmp_path) as volume:
         await volume.start(*placement.NODES, "writer")
         async with volume.client() as client:

@@ -54,7 +54,7 @@ async def test_a_writer_without_a_quorum_holds_a_bounded_number_of_bytes(volume:
 
         def buffered_bytes() -> int:
             sent = writer.sequencer.window(1, 1 << 40)
-            return sum(batch.payload_bytes for batch in sent) + writer.sequencer.waiting()[1]
+            return sum(batch.payload_bytes for batch in sent) + writer.sequencer.count_waiting()[1]
 
         await eventually(lambda: buffered_bytes() >= 2_000_000, "the writer is full")
         assert buffered_bytes() <= 2_300_000
@@ -139,7 +139,7 @@ async def test_a_successor_without_any_announcement_announces_the_newest_results
     durable = placement.topics(placement.DEFAULT_VOLUME).durable
 
     async def announced() -> list[int]:
-        records = await topics.last_records(volume.bus, durable, 100)
+        records = await topics.read_last_records(volume.bus, durable, 100)
         events: list[Any] = [volume.registry.decode(record.value, record.headers) for record in records]
         return [lsn for event in events for lsn in event.last_lsns]
 

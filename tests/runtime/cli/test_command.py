@@ -37,7 +37,7 @@ def test_a_command_gets_an_open_process_and_the_json_option(tmp_path: Path) -> N
 
 def test_a_command_without_a_process_creates_no_data_directory(tmp_path: Path) -> None:
     async def locate(ctx: typer.Context) -> Result:
-        return Result(None, base.settings(ctx).data_dir.name)
+        return Result(None, base.get_settings(ctx).data_dir.name)
 
     assert run(locate, tmp_path / "data") == (0, "data\n", "")
     assert not (tmp_path / "data").exists()

@@ -45,7 +45,7 @@ async def handler(event: Event, ctx: Context) -> None: ...
 
 def get_specific_grants(*declared: Any, **options: Any) -> dict[str, set[str]]:
     """Operations by resource, without those that every function has."""
-    grants = kafka_acls.required_grants(function(name="f", on=declared, **options)(handler), [])
+    grants = kafka_acls.list_required_grants(function(name="f", on=declared, **options)(handler), [])
     topics_of_all = ("system.processes", "system.schedule", "system.replies", "system.schemas", "f.dlq")
     common = {("group", "f"), *(("topic", name) for name in topics_of_all)}
     return {
@@ -67,19 +67,19 @@ def test_a_function_gets_what_it_declares_and_no_more() -> None:
     assert get_specific_grants(In, reads=[Out]) == {"topic in": READ, "topic out": READ}
     assert get_specific_grants(In, emits=[In]) == {"topic in": READ | WRITE, **NAMED_TIMERS}
     tables = get_specific_grants(In, tables=["rows"])
-    assert tables[f"topic {changelog.topic_name('f', 'rows')}"] == OWN
+    assert tables[f"topic {changelog.format_topic_name('f', 'rows')}"] == OWN
     assert "topic f.sixfold-timers.changelog" not in tables
     assert "topic f.sixfold-seen.changelog" in get_specific_grants(In, delivery="effectively-once")
     exactly = get_specific_grants(In, delivery="exactly-once")
     assert exactly == {"topic in": READ, "transactional-id sixfold:f:…": {"Write", "Describe"}}
-    assert transactions.transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")
+    assert transactions.format_transactional_id("f", TopicPartition("in", 3)).startswith("sixfold:f:")
     retries = get_specific_grants(In, retry=Retry(mode="topic"))
     assert retries == {"topic in": READ, "topic f.retry": READ | {"Write"}, **TIMERS}
 
 
 def get_grants(*, key_topics: tuple[str, str] | None = None, **declared: Any) -> dict[str, set[str]]:
     """Operations by name of the resource."""
-    grants = kafka_acls.required_grants(function(name="f", **declared)(handler), [], key_topics=key_topics)
+    grants = kafka_acls.list_required_grants(function(name="f", **declared)(handler), [], key_topics=key_topics)
     return {grant.name: set(grant.operations) for grant in grants}
 
 
@@ -101,7 +101,7 @@ def test_readers_may_read_schemas_and_writers_may_announce_them() -> None:
 
 
 def test_users_of_encrypted_fields_may_request_keys() -> None:
-    keys = encryption.key_topics()
+    keys = encryption.get_key_topics()
     assert keys == ("kms.requests", "kms.replies")
     for more in ({"on": Secret}, {"emits": [Secret]}, {"replies": Secret}, {"reads": Secret}):
         operations = get_grants(key_topics=keys, **{"on": In, **more})
@@ -115,7 +115,9 @@ def test_users_of_encrypted_fields_may_request_keys() -> None:
     ids=["build", "serve"],
 )
 def test_system_functions_may_read_the_topics_that_they_follow(declared: AnyFunction, read: set[str]) -> None:
-    assert read <= {grant.name for grant in kafka_acls.required_grants(declared, []) if set(grant.operations) >= READ}
+    assert read <= {
+        grant.name for grant in kafka_acls.list_required_grants(declared, []) if set(grant.operations) >= READ
+    }
 
 
 def test_topic_patterns_become_prefixes_or_known_topics() -> None:
@@ -123,12 +125,14 @@ def test_topic_patterns_become_prefixes_or_known_topics() -> None:
     declared = function(name="f", on=In, topics=["eu.*", "*.orders", "plain"])(handler)
     resources = {
         (grant.name, grant.pattern)
-        for grant in kafka_acls.required_grants(declared, topics)
+        for grant in kafka_acls.list_required_grants(declared, topics)
         if grant.reason == "consumes"
     }
     assert resources == {("eu.", "prefixed"), ("eu.orders", "literal"), ("us.orders", "literal"), ("plain", "literal")}
     everything = function(name="f", on=In, topics="*")(handler)
-    assert ("*", "literal") in {(grant.name, grant.pattern) for grant in kafka_acls.required_grants(everything, topics)}
+    assert ("*", "literal") in {
+        (grant.name, grant.pattern) for grant in kafka_acls.list_required_grants(everything, topics)
+    }
 
 
 def test_the_output_is_commands_of_kafka_acls(sixfold: Sixfold, app: list[str]) -> None:

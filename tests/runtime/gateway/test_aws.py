@@ -206,7 +206,7 @@ def test_botocore_raises_the_class_of_each_error(model: ServiceModel) -> None:
         error = AwsError(shape.error_code, "why <it> failed")
         status = models.get_status(error, model)
         assert 400 <= status < 600
-        response = parse_response(operation, status, codec.error(error, model, status, "an-id"))
+        response = parse_response(operation, status, codec.encode_error(error, model, status, "an-id"))
         assert model.shape_for_error_code(response["Error"]["Code"]) is shape
         assert response["Error"]["Message"] == "why <it> failed"
 

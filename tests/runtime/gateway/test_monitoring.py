@@ -25,7 +25,7 @@ from sixfold.gateway.function_status import (
     ProcessReports,
     StallDetector,
     compute_statuses,
-    quantile,
+    estimate_quantile,
 )
 from sixfold.gateway.routes import Gateway
 from sixfold.publisher import Publisher
@@ -250,9 +250,9 @@ def test_rates_and_durations_are_of_the_last_two_reports() -> None:
 
 
 def test_quantiles_are_estimated_as_in_prometheus() -> None:
-    assert quantile([1.0, 2.0], [10, 10, 0], 0.75) == pytest.approx(1.5)
-    assert quantile([1.0, 2.0], [0, 0, 5], 0.5) == 2.0
-    assert quantile([1.0], [0, 0], 0.5) is None
+    assert estimate_quantile([1.0, 2.0], [10, 10, 0], 0.75) == pytest.approx(1.5)
+    assert estimate_quantile([1.0, 2.0], [0, 0, 5], 0.5) == 2.0
+    assert estimate_quantile([1.0], [0, 0], 0.5) is None
 
 
 CASES: list[tuple[Exception, int]] = [

@@ -185,19 +185,19 @@ def test_credentials_are_read_again_after_a_passing_error(tmp_path: Path) -> Non
     token = credentials.read_token(credentials.bootstrap(tmp_path))
     verifier = credentials.Verifier(tmp_path, mock.Mock(now=lambda: 1e12))
     with mock.patch.object(Path, "read_text", side_effect=OSError("too many open files")), contextlib.suppress(OSError):
-        verifier.principal(token)
-    assert verifier.principal(token) is not None
+        verifier.find_principal(token)
+    assert verifier.find_principal(token) is not None
 
 
 def test_the_verifier_finds_a_principal_by_its_token(tmp_path: Path) -> None:
     verifier = credentials.Verifier(tmp_path)
-    assert verifier.principal("anything") is None
+    assert verifier.find_principal("anything") is None
     agent = credentials.read_token(credentials.create(tmp_path, kind="agent", name="i-1"))
     operator = credentials.read_token(credentials.bootstrap(tmp_path))
-    assert verifier.principal(agent) == Principal("agent", "i-1")
-    assert verifier.principal(operator) == Principal("operator", "bootstrap")
+    assert verifier.find_principal(agent) == Principal("agent", "i-1")
+    assert verifier.find_principal(operator) == Principal("operator", "bootstrap")
     for wrong in ("", agent[:-1], agent + "x", agent.swapcase(), "x" * 100_000, "\udc80"):
-        assert verifier.principal(wrong) is None
+        assert verifier.find_principal(wrong) is None
 
 
 def test_attributes_of_a_credential_stay_until_they_are_replaced(tmp_path: Path) -> None:
@@ -205,16 +205,16 @@ def test_attributes_of_a_credential_stay_until_they_are_replaced(tmp_path: Path)
     verifier, token = credentials.Verifier(tmp_path), credentials.read_token(path)
     for attributes, expected in ((None, {"group": "a"}), ({"group": "b"}, {"group": "b"}), ({}, {})):
         credentials.create(tmp_path, kind="agent", name="i-1", attributes=attributes)
-        assert verifier.principal(token) == Principal("agent", "i-1", attributes=expected)
+        assert verifier.find_principal(token) == Principal("agent", "i-1", attributes=expected)
 
 
 def test_a_lost_record_of_a_credential_is_created_again(tmp_path: Path) -> None:
     path = credentials.bootstrap(tmp_path)
     (tmp_path / "credentials" / "bootstrap.json").write_text("{")
     verifier = credentials.Verifier(tmp_path)
-    assert verifier.principal(credentials.read_token(path)) is None
+    assert verifier.find_principal(credentials.read_token(path)) is None
     credentials.bootstrap(tmp_path)
-    assert verifier.principal(credentials.read_token(path)) == Principal("operator", "bootstrap")
+    assert verifier.find_principal(credentials.read_token(path)) == Principal("operator", "bootstrap")
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".hidden", "x" * 65, "a b", "a\n"])

@@ -198,7 +198,7 @@ async def test_a_reader_finds_newly_announced_schemas(bus: Bus, names: Names) ->
         assert await schemas.find(avro.fingerprint(schema)) is None
         await announcements.announce(bus, [cls], CLOCK)
         assert await schemas.find(avro.fingerprint(schema)) == schema
-        assert await schemas.find(canonical.guid(canonical.to_text(schema))) == schema
+        assert await schemas.find(canonical.compute_guid(canonical.to_text(schema))) == schema
     await schemas.close()
 
 

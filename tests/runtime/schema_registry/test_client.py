@@ -21,8 +21,8 @@ from sixfold.schema_registry.settings import (
     Identifier,
     RegistrySettings,
     SubjectStrategy,
+    format_subject_name,
     from_environment,
-    subject_name,
 )
 from sixfold_events import avro, canonical
 
@@ -40,15 +40,15 @@ async def test_the_client_registers_and_reads_schemas_at_our_own_registry(tmp_pa
         RegistryClient(build_settings(served.url, user="me", password=served.token)) as client,
     ):
         first = await client.register("order/value", V1)
-        assert first == (avro.fingerprint(V1), 1, canonical.guid(canonical.to_text(V1)))
+        assert first == (avro.fingerprint(V1), 1, canonical.compute_guid(canonical.to_text(V1)))
         assert await client.lookup("order/value", V1) == first
         assert first.guid is not None
-        assert await client.schema(first.id) == await client.schema(first.guid) == V1
+        assert await client.get_schema(first.id) == await client.get_schema(first.guid) == V1
         with pytest.raises(IncompatibleError, match="price has no default"):
             await client.register("order/value", NEEDED)
         await served.request("PUT", "/config/order%2Fvalue", {"compatibility": "NONE"})
-        assert await client.compatibility("order/value") == "NONE"
-        assert await client.compatibility() == await client.compatibility("other") == "BACKWARD"
+        assert await client.get_compatibility("order/value") == "NONE"
+        assert await client.get_compatibility() == await client.get_compatibility("other") == "BACKWARD"
         assert (await client.register("order/value", NEEDED)).version == 2
         assert await client.versions("order/value") == [1, 2]
         assert await client.version("order/value", 1) == ("order/value", 1, first.id, V1)
@@ -58,15 +58,15 @@ async def test_the_client_registers_and_reads_schemas_at_our_own_registry(tmp_pa
 async def test_the_embedded_registry_needs_a_running_gateway(tmp_path: Path) -> None:
     async with RegistryClient(build_settings("embedded:"), data_dir=tmp_path) as client:
         with pytest.raises(RegistryUnavailableError, match="sixfold up"):
-            await client.schema(7)
+            await client.get_schema(7)
 
 
 async def test_credentials_are_sent_as_configured() -> None:
     async with serve_responses(SCHEMA_RESPONSE) as app:
         async with RegistryClient(build_settings(app.url, user="me", password="päss:word")) as client:
-            await client.schema(7)
+            await client.get_schema(7)
         async with RegistryClient(build_settings(app.url, user="me", password="x", token="t0ken")) as client:
-            await client.schema(7)
+            await client.get_schema(7)
         basic, bearer = (request.headers["authorization"] for request in app.requests)
         assert base64.b64decode(basic.removeprefix("Basic ")).decode() == "me:päss:word"
         assert bearer == "Bearer t0ken"
@@ -78,20 +78,20 @@ async def test_tls_uses_the_configured_certificates(tmp_path: Path) -> None:
     server = dict(zip(("ssl_certfile", "ssl_keyfile"), map(str, authority.sign("server", "127.0.0.1")), strict=True))
     async with serve_responses(SCHEMA_RESPONSE, **server) as app:
         async with RegistryClient(build_settings(app.url, ca_file=ca)) as client:
-            assert await client.schema(7) == V1
+            assert await client.get_schema(7) == V1
         async with RegistryClient(build_settings(app.url)) as client:
             with pytest.raises(RegistryUnavailableError, match="certificate"):
-                await client.schema(7)
+                await client.get_schema(7)
     async with serve_responses(SCHEMA_RESPONSE, ssl_ca_certs=ca, ssl_cert_reqs=ssl.CERT_REQUIRED, **server) as app:
         client_files = dict(zip(("certificate_file", "key_file"), map(str, authority.sign("client")), strict=True))
         async with RegistryClient(build_settings(app.url, ca_file=ca, **client_files)) as client:
-            assert await client.schema(7) == V1
+            assert await client.get_schema(7) == V1
         async with RegistryClient(build_settings(app.url, ca_file=ca)) as client:
             with pytest.raises(RegistryUnavailableError):
-                await client.schema(7)
+                await client.get_schema(7)
     async with RegistryClient(build_settings("https://127.0.0.1:1", ca_file=str(tmp_path / "no.pem"))) as client:
         with pytest.raises(errors.UsageError, match="certificates"):
-            await client.schema(7)
+            await client.get_schema(7)
 
 
 async def test_a_request_to_a_busy_registry_is_retried_and_its_response_is_cached() -> None:
@@ -99,14 +99,14 @@ async def test_a_request_to_a_busy_registry_is_retried_and_its_response_is_cache
         serve_responses(UNAVAILABLE_RESPONSE, UNAVAILABLE_RESPONSE, SCHEMA_RESPONSE) as app,
         RegistryClient(build_settings(app.url)) as client,
     ):
-        assert await client.schema(7) == await client.schema(7) == V1
+        assert await client.get_schema(7) == await client.get_schema(7) == V1
         assert len(app.requests) == 3
     async with (
         serve_responses(UNAVAILABLE_RESPONSE) as app,
         RegistryClient(build_settings(app.url, attempts_max=3)) as client,
     ):
         with pytest.raises(RegistryUnavailableError, match="503: no leader"):
-            await client.schema(7)
+            await client.get_schema(7)
         assert len(app.requests) == 3
 
 
@@ -116,11 +116,11 @@ async def test_another_registry_replaces_an_unreachable_one() -> None:
         serve_responses(SCHEMA_RESPONSE) as app,
         RegistryClient(build_settings(unreachable_url, app.url, attempts_max=2)) as client,
     ):
-        assert await client.schema(7) == await client.schema(8) == V1
+        assert await client.get_schema(7) == await client.get_schema(8) == V1
         assert len(app.requests) == 2
     async with RegistryClient(build_settings(unreachable_url, attempts_max=1)) as client:
         with pytest.raises(RegistryUnavailableError, match=f"registry at {unreachable_url}"):
-            await client.schema(7)
+            await client.get_schema(7)
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ async def test_a_rejection_is_reported_with_a_solution(
 ) -> None:
     async with serve_responses(response) as app, RegistryClient(build_settings(app.url)) as client:
         with pytest.raises(kind, match=message) as caught:
-            await client.schema(7)
+            await client.get_schema(7)
         assert len(app.requests) == 1
         if response.status != 200:
             assert isinstance(caught.value, RegistryError)
@@ -211,4 +211,4 @@ def test_an_invalid_setting_is_rejected(environ: dict[str, str], message: str) -
     ],
 )
 def test_the_strategy_determines_the_subject(strategy: SubjectStrategy, subject: str) -> None:
-    assert subject_name(strategy, "orders", V1) == subject
+    assert format_subject_name(strategy, "orders", V1) == subject

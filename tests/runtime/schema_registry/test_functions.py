@@ -82,7 +82,7 @@ FOREIGN: dict[str, Any] = {
 
 
 RECORD = NewRecord(
-    "registry.placed", avro.prefix_for_id(7).prefix + b"\x06o-1\x06red", headers=[("ce_type", b"registry.placed")]
+    "registry.placed", avro.build_id_prefix(7).prefix + b"\x06o-1\x06red", headers=[("ce_type", b"registry.placed")]
 )
 """Written with `FOREIGN`."""
 
@@ -179,7 +179,7 @@ async def test_emitted_events_have_the_id_of_the_registry_and_confluents_deseria
     await registry.request("PUT", "/mode", {"mode": "READWRITE"})
     record = await emit_record(Accepted)
     schema_ref = avro.read_schema_id(record.value or b"", record.headers)
-    assert schema_ref == ((7, 5) if identifier == "prefix" else (canonical.guid(text), 0))
+    assert schema_ref == ((7, 5) if identifier == "prefix" else (canonical.compute_guid(text), 0))
     context = SerializationContext(record.topic, MessageField.VALUE, list(record.headers))
     assert await asyncio.to_thread(AvroDeserializer(confluent), record.value, context) == {"order_id": "order-1"}
 
@@ -209,7 +209,7 @@ async def test_an_incompatible_type_is_rejected_before_any_write(
         await registry.request("PUT", "/config", {"compatibility": "NONE"})
         registered = await registry.register(subject, avro.build_schema(Accepted))
         await schemas.register([Accepted])
-        assert process.registry.get_schema_prefix(Accepted) == avro.prefix_for_id(registered["id"])
+        assert process.registry.get_schema_prefix(Accepted) == avro.build_id_prefix(registered["id"])
 
 
 async def test_events_of_the_system_need_no_registry(registry: local_server.RunningRegistry, tmp_path: Path) -> None:
@@ -336,7 +336,7 @@ async def deliver_value(hint: Any, kind: Any, value: Any) -> tuple[list[Any], li
     fastavro.schemaless_writer(body, schema, {"unread": IDENTITY, "value": value})
     async with Harness(take) as harness:
         harness.process.registry.add_schema(77, schema)
-        frame = avro.prefix_for_id(77).prefix
+        frame = avro.build_id_prefix(77).prefix
         await deliver(harness, NewRecord("reading", frame + body.getvalue(), headers=[("ce_type", b"reading")]))
         return values, [letter.error_message for letter in await harness.dead_letters(take)]
 

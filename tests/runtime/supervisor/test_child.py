@@ -183,7 +183,7 @@ async def test_a_process_ends_after_its_supervisor(program: str) -> None:
 
 def test_the_restart_delay_grows_up_to_a_limit() -> None:
     policy, rng = RestartPolicy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2), random.Random(6)
-    waits = [child.delay_s(policy, failures, rng) for failures in range(1, 2000)]
+    waits = [child.compute_delay_s(policy, failures, rng) for failures in range(1, 2000)]
     for failures, wait in enumerate(waits, start=1):
         expected = min(30.0, 0.2 * 2 ** min(failures - 1, 30))
         assert 0.8 * expected <= wait <= 1.2 * expected
@@ -192,8 +192,8 @@ def test_the_restart_delay_grows_up_to_a_limit() -> None:
 
 def test_a_steady_process_restarts_with_the_shortest_delay() -> None:
     policy = RestartPolicy(steady_s=30.0)
-    assert child.failures_after(policy, 5, ran_s=1.0) == 6
-    assert child.failures_after(policy, 5, ran_s=30.0) == 1
+    assert child.count_failures_after(policy, 5, ran_s=1.0) == 6
+    assert child.count_failures_after(policy, 5, ran_s=30.0) == 1
 
 
 def test_a_process_is_killed_only_after_all_deadlines_of_its_workers() -> None:

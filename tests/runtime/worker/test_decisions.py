@@ -67,7 +67,7 @@ def test_delay_s_applies_to_the_halves_of_a_batch_and_has_a_limit() -> None:
 @pytest.mark.parametrize(("attempt", "even_s"), [(1, 1), (4, 8), (8, 100), (100_000, 100)])
 def test_backoff_doubles_up_to_its_limit_and_varies_by_its_jitter(attempt: int, even_s: float) -> None:
     policy, rng = Retry(backoff_s=1, backoff_max_s=100, jitter=0.5), random.Random(0)
-    shares = [retry.backoff_s(policy, attempt, rng) / even_s for _ in range(100)]
+    shares = [retry.compute_backoff_s(policy, attempt, rng) / even_s for _ in range(100)]
     assert 0.5 <= min(shares) < 0.6 < 1.4 < max(shares) <= 1.5
 
 

@@ -28,7 +28,7 @@ from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
 from sixfold.functions import SEEN_TABLE, AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
-from sixfold.worker.dead_letters import DeadLetters, TooManyGapsError, unknown_functions
+from sixfold.worker.dead_letters import DeadLetters, TooManyGapsError, find_unknown_functions
 from sixfold_events import cloudevents
 
 
@@ -118,10 +118,10 @@ async def test_a_retry_topic_delays_no_other_record() -> None:
         assert await read_billed_numbers(harness) == [0, 1, 2]
         ids = {dict(record.headers)["ce_id"] for record in await harness.records("shop.bills")}
         causes = [
-            cloudevents.source_key("shop.orders", 0, record.offset, cloudevents.parse_attributes(record.headers))
+            cloudevents.build_source_key("shop.orders", 0, record.offset, cloudevents.parse_attributes(record.headers))
             for record in await harness.records("shop.orders")
         ]
-        assert ids == {cloudevents.deterministic_id("handle", cause, 0).encode() for cause in causes}
+        assert ids == {cloudevents.derive_event_id("handle", cause, 0).encode() for cause in causes}
 
 
 @pytest.mark.parametrize("in_batches", [False, True])
@@ -188,7 +188,7 @@ async def test_a_redrive_affects_only_the_failed_function() -> None:
         shop.broken = False
         async with DeadLetters(harness.bus, shop.bill) as letters:
             assert (await letters.redrive(None, rate_per_s=1000)).sent == list(range(10))
-            assert [listed async for listed in letters.letters()] == []
+            assert [listed async for listed in letters.iter_letters()] == []
         await eventually(lambda: len(shop.positions) == 10, "all came back", 20)
         await harness.until_idle()
         assert sorted(shop.positions) == before
@@ -201,9 +201,11 @@ async def test_functions_that_share_a_dead_letter_topic_get_only_their_own() -> 
     async with shop_with_dead_letters(2, other, on_failure="failed") as (shop, harness):
         for failing_function in (shop.bill, other):
             async with DeadLetters(harness.bus, failing_function) as letters:
-                assert [listed.letter.function async for listed in letters.letters()] == [failing_function.name] * 2
+                assert [listed.letter.function async for listed in letters.iter_letters()] == [
+                    failing_function.name
+                ] * 2
                 assert len(await letters.drop(None)) == 2
-        assert list(await unknown_functions(harness.bus, [shop.bill])) == ["other"]
+        assert list(await find_unknown_functions(harness.bus, [shop.bill])) == ["other"]
 
 
 async def test_dead_letters_can_be_selected_and_count_their_redrives() -> None:
@@ -214,9 +216,9 @@ async def test_dead_letters_can_be_selected_and_count_their_redrives() -> None:
         await eventually(lambda: len(shop.positions) == 6, "it came back and failed", 20)
         await harness.until_idle()
         async with DeadLetters(harness.bus, shop.bill) as letters:
-            remaining = [(listed.number, listed.letter.redrives) async for listed in letters.letters()]
+            remaining = [(listed.number, listed.letter.redrives) async for listed in letters.iter_letters()]
             assert remaining == [(2, 0), (4, 0), (5, 1)]
-            assert len([listed async for listed in letters.letters(handled=True)]) == 6
+            assert len([listed async for listed in letters.iter_letters(handled=True)]) == 6
             result = await letters.redrive(None, redrives_max=1)
             assert (result.sent, result.looping) == ([2, 4], [5])
 
@@ -237,9 +239,9 @@ async def test_too_many_gaps_between_dead_letters_are_rejected(monkeypatch: pyte
     async with shop_with_dead_letters(600) as (shop, harness), DeadLetters(harness.bus, shop.bill) as letters:
         with pytest.raises(TooManyGapsError, match="continue with the oldest, from number 0"):
             await letters.drop(set(range(1, 600, 2)))
-        assert len([listed async for listed in letters.letters()]) == 600
+        assert len([listed async for listed in letters.iter_letters()]) == 600
         assert len(await letters.drop(set(range(500)))) == 500
-        assert len([listed async for listed in letters.letters()]) == 100
+        assert len([listed async for listed in letters.iter_letters()]) == 100
 
 
 async def test_a_late_start_skips_nothing_that_is_published_or_redriven_during_a_stop() -> None:

@@ -235,7 +235,7 @@ async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytes
         async with DeadLetters(harness.bus, take) as letters:
             result = await letters.redrive(None)
             assert (result.sent, result.missing) == ([], [0])
-            assert len([listed async for listed in letters.letters()]) == 1
+            assert len([listed async for listed in letters.iter_letters()]) == 1
 
 
 async def test_a_dead_letter_that_cannot_be_stored_delays_only_its_partition() -> None:

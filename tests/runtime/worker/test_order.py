@@ -25,7 +25,7 @@ from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicPartition, TopicSpec
-from sixfold.bus.partitioner import partition_for
+from sixfold.bus.partitioner import select_partition
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker.fetcher import Fetcher
 
@@ -56,7 +56,7 @@ async def test_a_retry_delays_no_other_partition_and_the_records_behind_it_have_
 
     async with Harness(blocked, topics=TWO, limits=dataclasses.replace(LIMITS, **limit), clock=clock) as harness:
         await harness.publish_records(*records_in_partition(0, 200, text="x" * size))
-        backlog = harness.worker(blocked).backlog
+        backlog = harness.worker(blocked).count_backlog
         await eventually(lambda: backlog().get(FIRST, 0) >= 39, "the limit is reached")
         for number in range(1, 6):  # each is fetched after that, so what could be fetched of the other was, too
             await harness.publish_records(*records_in_partition(1, number, number + 1))
@@ -86,7 +86,7 @@ async def test_records_finished_before_a_stop_or_a_crash_are_not_repeated() -> N
         await harness.publish(*orders(200, 300))
         await eventually(lambda: len(handled) == 300, "all were tried", 10)
         # The crash: its tasks end without letting go, as a kill does; commits stay.
-        await eventually(lambda: harness.worker(bill).activity().busy is False, "all is committed", 10)
+        await eventually(lambda: harness.worker(bill).get_activity().busy is False, "all is committed", 10)
         for task in harness._tasks:
             task.cancel()
         await asyncio.gather(*harness._tasks, return_exceptions=True)
@@ -144,7 +144,7 @@ async def test_partitions_of_different_numbers_run_concurrently() -> None:
         async with asyncio.timeout(10):
             await barrier.wait()
 
-    numbers = {partition_for(b"%d" % number, 6): number for number in range(99)}
+    numbers = {select_partition(b"%d" % number, 6): number for number in range(99)}
     async with Harness(wait) as harness:
         await deliver(harness, *(Order(number=number) for number in numbers.values()))
         assert await harness.dead_letters(wait) == []

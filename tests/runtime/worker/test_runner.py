@@ -119,7 +119,7 @@ async def test_a_process_reports_its_counters_and_its_end() -> None:
         assert (counts.running, counts.retrying, counts.halted) == (0, 0, "")
         *_, last = await harness.emitted(ProcessMetricsReported)
         assert (last.process, last.stopped) == ("harness", True)
-        page = metrics.render(metrics.reports_to_samples([msgspec.structs.replace(last, stopped=False)]))
+        page = metrics.render(metrics.to_samples([msgspec.structs.replace(last, stopped=False)]))
         assert 'sixfold_function_records_total{function="billing",process="harness"} 100' in page
         assert 'sixfold_function_duration_seconds_count{function="billing",process="harness"} 100' in page
 
@@ -170,7 +170,7 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
             await harness.publish_records(again, newer, NewRecord("shop.orders", None, b"k"))
             await deliver(harness, *(Note(number=number) for number in range(250)))
         await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
-        page = metrics.render(metrics.reports_to_samples(await harness.emitted(ProcessMetricsReported)))
+        page = metrics.render(metrics.to_samples(await harness.emitted(ProcessMetricsReported)))
         skip_counts = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
         once = dict.fromkeys(("late", "duplicate", "unknown_type", "tombstone"), "1")
         assert dict(skip_counts) == once | {"filter": "2", "other_type": "250"}

@@ -40,7 +40,7 @@ FIRST = TopicPartition("shop.orders", 0)
 
 
 def count_partitions(*workers: Worker | None) -> list[int]:
-    return [0 if worker is None else len(worker.backlog()) for worker in workers]
+    return [0 if worker is None else len(worker.count_backlog()) for worker in workers]
 
 
 @pytest.mark.parametrize(("ends", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
@@ -166,7 +166,7 @@ async def test_no_record_of_a_lost_partition_is_started() -> None:
 async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
     @function(on=Order, emits=Bill, batch=Batch(window_s=0))
     async def remind(orders: list[Order], ctx: Any) -> None:
-        [(_, slot)] = worker.calls()
+        [(_, slot)] = worker.list_calls()
         await eventually(lambda: not slot.partitions[0].accepting, "the worker stops")
         ctx[0].schedule(datetime.timedelta(hours=1), Bill(number=0), name="the first name needs a call of the bus")
 
@@ -174,7 +174,7 @@ async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
         async with Harness(remind, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=20)) as harness:
             worker = harness.worker(remind)
             await harness.publish(Order(number=0))
-            await eventually(worker.calls, "the handler runs")
+            await eventually(worker.list_calls, "the handler runs")
     assert not filter_logs(logs, "drain.abandoned")
 
 
@@ -317,9 +317,10 @@ class WatchdogScenario:
             await self.harness.bus.topics()  # a call to the bus and back: whatever was ready before it has run
             return
         worker, restarts = self.run.worker, self.run.counters.restarts
-        before = worker.snapshot().fetches
+        before = worker.take_snapshot().fetches
         await eventually(
-            lambda: worker.snapshot().fetches > before or self.run.counters.restarts > restarts, "a fetch comes back"
+            lambda: worker.take_snapshot().fetches > before or self.run.counters.restarts > restarts,
+            "a fetch comes back",
         )
 
 
@@ -329,7 +330,7 @@ async def run_with_fault(fault: str, tested_function: AnyFunction) -> AsyncItera
         await harness.publish(*orders(3))
         clock, bus = ManualClock(), HangingBus(harness, fault)
         async with run_second_worker(harness, tested_function, bus, clock, settings=FAST, bus_clock=clock) as run:
-            await eventually(lambda: run.worker is not None and run.worker.activity(), "the worker is there")
+            await eventually(lambda: run.worker is not None and run.worker.get_activity(), "the worker is there")
             yield WatchdogScenario(harness, bus, clock, run)
 
 

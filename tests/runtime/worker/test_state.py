@@ -182,7 +182,7 @@ def record(partition: TopicPartition, offset: int) -> Record:
 
 def test_the_next_process_finds_the_records_that_were_running(tmp_path: Path) -> None:
     first = Journal(tmp_path, "host.ship.0", "ship", slots=3)
-    numbers = first.numbers(PARTITIONS)
+    numbers = first.assign_numbers(PARTITIONS)
     RUN.pack_into(first.memory, 0, 7, 1, numbers[PARTITIONS[1]], 2)
     batch = [record(PARTITIONS[0], offset) for offset in (1, 2, 3, 9)] + [record(PARTITIONS[1], 4)]
     first.begin(
@@ -202,12 +202,12 @@ def test_a_journal_has_a_fixed_size_and_records_a_scattered_batch_partly(tmp_pat
     journal = Journal(tmp_path, "host.ship.0", "ship", slots=2)
     [file] = tmp_path.glob("*.journal")
     assert file.stat().st_blocks * 512 >= 2 * SLOT_BYTES, "its space is reserved, so a full disk cannot crash it"
-    journal.numbers(PARTITIONS)
+    journal.assign_numbers(PARTITIONS)
     journal.begin(0, [(record(PARTITIONS[0], 2 * number), 0) for number in range(1_000)], attempt=1)
-    assert 50 < len(journal.in_flight(0)) < 1_000
-    assert journal.in_flight(1) == []
+    assert 50 < len(journal.read_in_flight(0)) < 1_000
+    assert journal.read_in_flight(1) == []
     journal.begin(0, [(record(PARTITIONS[0], 5), 0)], attempt=3)
-    assert [(in_flight.offset, in_flight.attempt) for in_flight in journal.in_flight(0)] == [(5, 3)]
+    assert [(in_flight.offset, in_flight.attempt) for in_flight in journal.read_in_flight(0)] == [(5, 3)]
 
 
 @given(position=st.integers(0, 2**60), bounds=st.sets(st.integers(1, 2**40), max_size=40))

@@ -162,7 +162,7 @@ def test_cron_follows_its_time_zone() -> None:
     def times(cron: Cron, start: datetime.datetime, count: int) -> list[str]:
         at, due_times = round(start.timestamp() * 1000), []
         for _ in range(count):
-            at = cron.next_ms(at)
+            at = cron.compute_next_ms(at)
             due_times.append(datetime.datetime.fromtimestamp(at / 1000, datetime.UTC).strftime("%m-%d %H:%M"))
         return due_times
 
@@ -173,7 +173,7 @@ def test_cron_follows_its_time_zone() -> None:
     assert times(Cron("30 2 * * *", "Europe/Berlin"), repeated_hour, 1) == ["10-26 01:30"]
     with pytest.raises(ScheduleError, match="unknown time zone"):
         Cron("0 3 * * *", "Europe/Atlantis")
-    assert Interval(10).next_ms(10_000) == 20_000
+    assert Interval(10).compute_next_ms(10_000) == 20_000
 
 
 async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Closed], int, list[Any], Table]:

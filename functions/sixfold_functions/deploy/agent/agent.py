@@ -41,7 +41,7 @@ Document = dict[str, Any]
 """A `signed_command.Command` or a `messages.Report`, as decoded JSON."""
 
 
-def command_key(command: Document) -> str:
+def build_command_key(command: Document) -> str:
     """Returns an id of a command that is unique across all deployment groups.
 
     `command` may also be a report about the command.
@@ -49,7 +49,7 @@ def command_key(command: Document) -> str:
     return f"{command['group_id']}/{command['command_id']}"
 
 
-def deployment_key(command: Document) -> str:
+def build_deployment_key(command: Document) -> str:
     """Returns `<group id>/<deployment id>` for the deployment of `command`. This key is unique across all groups."""
     return f"{command['group_id']}/{command['deployment_id']}"
 
@@ -70,7 +70,7 @@ class Journal:
         """Expiry of the accepted commands and the stopped deployments, by id."""
         stored = _read_journal(self._path)
         self.commands: dict[str, Document] = stored.get("commands", {})
-        """The accepted commands that have not ended, by `command_key`, oldest first. Each has its `lifecycle_event`."""
+        """The accepted commands that have not ended, by `build_command_key`, oldest first. Each has its `lifecycle_event`."""
         self.outbox: list[Document] = stored.get("outbox", [])
         """The reports that are not delivered yet, oldest first."""
         if self.commands.keys() - self._handled.keys():  # a crash between the two writes of `accept`
@@ -79,27 +79,29 @@ class Journal:
 
     def has_handled(self, command: Document) -> bool:
         """Returns whether the agent has already accepted `command`, or the command's deployment was stopped."""
-        return command_key(command) in self._handled or deployment_key(command) in self._handled
+        return build_command_key(command) in self._handled or build_deployment_key(command) in self._handled
 
     def accept(self, command: Document, now_ms: int) -> None:
         """Stores a received command on disk. A command without lifecycle events means: stop this deployment."""
         if command["events"]:
-            self.commands[command_key(command)] = {**command, "lifecycle_event": command["events"][0]}
+            self.commands[build_command_key(command)] = {**command, "lifecycle_event": command["events"][0]}
             self._save()
         self._handled = {key: expiry for key, expiry in self._handled.items() if expiry + HANDLED_RETENTION_MS > now_ms}
-        self._handled[(command_key if command["events"] else deployment_key)(command)] = command["expires_at_ms"]
+        self._handled[(build_command_key if command["events"] else build_deployment_key)(command)] = command[
+            "expires_at_ms"
+        ]
         _write_journal(self._handled_path, self._handled)
 
     def add_reports(self, reports: Iterable[Document]) -> None:
         """Stores status reports until the gateway gets them. Removes each command that is reported as ended."""
         for report in reports:
             self.outbox.append(report)
-            command = self.commands[command_key(report)]
+            command = self.commands[build_command_key(report)]
             remaining_events = command["events"][command["events"].index(report["lifecycle_event"]) + 1 :]
             if report["status"] == "InProgress":
                 continue
             if report["status"] == "Failed" or not remaining_events:
-                del self.commands[command_key(report)]
+                del self.commands[build_command_key(report)]
             else:
                 command["lifecycle_event"] = remaining_events[0]
         self._save()
@@ -155,9 +157,9 @@ class Log(Protocol):
     def __call__(self, level: str, event: str, **fields: object) -> None: ...
 
 
-def backoff_s(failures: int) -> float:
+def compute_backoff_s(failures: int) -> float:
     """Returns the seconds to wait after consecutive failures. The time is random, so agents do not retry together."""
-    return Backoff(BACKOFF_S, BACKOFF_S_MAX, rng=random.SystemRandom(), jitter=EQUAL_JITTER).delay_s(failures)
+    return Backoff(BACKOFF_S, BACKOFF_S_MAX, rng=random.SystemRandom(), jitter=EQUAL_JITTER).compute_delay_s(failures)
 
 
 def _now_ms() -> int:
@@ -354,9 +356,9 @@ class Agent:
         """
         self._journal.accept(command, _now_ms())
         self._changed.notify_all()
-        key = command_key(command)
+        key = build_command_key(command)
         if not command["events"]:
-            self._stop_deployment(deployment_key(command))
+            self._stop_deployment(build_deployment_key(command))
             return False
         if self._running or self._waiting:
             self._waiting[key], self._heartbeats[key] = {**request, "accepted": True}, 0.0
@@ -367,18 +369,18 @@ class Agent:
 
     def _stop_deployment(self, deployment: str) -> None:
         self._log("info", "deployment was stopped", action="deploy.agent.stopped", deployment=deployment)
-        if self._running and deployment_key(self._running[0]) == deployment:
+        if self._running and build_deployment_key(self._running[0]) == deployment:
             self._running[1].send({"stop": "the deployment was stopped"})
         for key in [
             waiting_key
             for waiting_key in self._waiting
-            if deployment_key(self._journal.commands[waiting_key]) == deployment
+            if build_deployment_key(self._journal.commands[waiting_key]) == deployment
         ]:
             del self._waiting[key]
             self._fail(key, "the deployment was stopped")
 
     def _start(self, command: Document, child: _Child) -> None:
-        self._log("info", "running a command", action="deploy.agent.started", command=command_key(command))
+        self._log("info", "running a command", action="deploy.agent.started", command=build_command_key(command))
         self._running = command, child
         child.send({"run": True})
 
@@ -394,7 +396,7 @@ class Agent:
                     key = next(iter(self._waiting))
                     self._start(self._journal.commands[key], _Child(self._waiting.pop(key)))
                 assert self._running is not None
-                key, child = command_key(self._running[0]), self._running[1]
+                key, child = build_command_key(self._running[0]), self._running[1]
             self._follow(key, child)
 
     def _follow(self, key: str, child: _Child) -> None:
@@ -466,14 +468,14 @@ class Agent:
     def _back_off(self, message: str, error: Exception, failures: int) -> None:
         if failures in (1, 10) or failures % 100 == 0:
             self._log("warning", message, action="deploy.agent.waiting", reason=str(error), attempts=failures)
-        time.sleep(backoff_s(failures))
+        time.sleep(compute_backoff_s(failures))
 
 
 def _decode_unverified(envelope: Document) -> Document:
     """Returns the command in an envelope without verifying it; empty if the payload is malformed."""
     try:
         command: Document = json.loads(binascii.a2b_base64(envelope["payload"]))
-        command_key(command), deployment_key(command)
+        build_command_key(command), build_deployment_key(command)
     except (LookupError, TypeError, ValueError, RecursionError):
         return {}
     return command

@@ -49,7 +49,7 @@ class CredentialsEndpoint:
         self._tasks: set[asyncio.Task[None]] = set()
         self.port = 0
 
-    def environment(self, uid: int | None) -> dict[str, str]:
+    def build_environment(self, uid: int | None) -> dict[str, str]:
         """Returns the environment variables that give AWS SDKs the URL, the region and the source of credentials.
 
         Also writes this endpoint's access token to a file for the Unix user `uid` (None: the agent's own user).
@@ -108,19 +108,19 @@ class CredentialsEndpoint:
     async def _respond(self, request: h11.Request) -> tuple[int, bytes]:
         token = dict(request.headers).get(b"authorization", b"")
         if not hmac.compare_digest(token, self._token.encode()):
-            return _error_response(
+            return _build_error_response(
                 401,
                 "AccessDenied",
                 "missing or wrong token; send the content of AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE as Authorization header",
             )
         if (request.method, request.target) != (b"GET", _PATH):
-            return _error_response(404, "NotFound", f"expected GET {_PATH.decode()}")
+            return _build_error_response(404, "NotFound", f"expected GET {_PATH.decode()}")
         try:
             return 200, msgspec.json.encode(await self._get_credentials())
         except RejectedError as error:
-            return _error_response(403, "AccessDenied", str(error))
+            return _build_error_response(403, "AccessDenied", str(error))
         except UnreachableError as error:
-            return _error_response(503, "ServiceUnavailable", str(error))
+            return _build_error_response(503, "ServiceUnavailable", str(error))
 
     async def _get_credentials(self) -> messages.InstanceCredentials:
         """Returns cached credentials, or new ones after half of their lifetime.
@@ -183,5 +183,5 @@ async def _read_request(http: h11.Connection, reader: asyncio.StreamReader) -> h
         http.receive_data(await reader.read(REQUEST_BYTES_MAX))
 
 
-def _error_response(status: int, code: str, message: str) -> tuple[int, bytes]:
+def _build_error_response(status: int, code: str, message: str) -> tuple[int, bytes]:
     return status, msgspec.json.encode({"code": code, "message": message})

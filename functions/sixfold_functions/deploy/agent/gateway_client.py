@@ -127,7 +127,7 @@ class Connection:
         access_key = f"agent-{self._settings.instance}"
         secret = hashlib.sha256(self._read_token()).hexdigest()
         now_s = time.time()  # noqa: TID251 (a separate program has no injected clock)
-        return {"Host": host, **sigv4.signed_headers(access_key, secret, request, body, _SERVICE, REGION, now_s)}
+        return {"Host": host, **sigv4.build_auth_headers(access_key, secret, request, body, _SERVICE, REGION, now_s)}
 
     def _read_token(self) -> bytes:
         try:

@@ -23,7 +23,7 @@ from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
 from sixfold_functions.deploy.revision.appspec import Script
-from sixfold_functions.sandbox import describe_exit, terminate, unavailable_reason, wrapper
+from sixfold_functions.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
 LOG_BYTES_MAX = 8 << 20
@@ -72,7 +72,7 @@ class ScriptLog:
         """Returns the last `TAIL_BYTES` bytes of the output that was written since the method `mark` was called."""
         return self._tail.decode(errors="ignore")
 
-    def last_output(self) -> str:
+    def get_last_output(self) -> str:
         """Returns the log's last non-empty line if it is output of a script (stdout or stderr); otherwise ""."""
         lines = (line.partition("]") for line in reversed(self.tail().splitlines()))
         source, _, text = next((parts for parts in lines if parts[2].strip() or not parts[1]), ("", "", ""))
@@ -99,7 +99,7 @@ async def run(
     """Runs the deployment script `name`. `directory` has the files of the revision, and is the working directory.
 
     `program` is the command that interprets the script; without it, the script is executed directly. `sandbox` is a
-    command prefix from the function `sandbox.wrapper`. With this prefix, the started process is bubblewrap, which leads
+    command prefix from the function `sandbox.build_wrapper`. With this prefix, the started process is bubblewrap, which leads
     the script's process group and ends when the script ends.
 
     Raises ScriptError if the script is missing, cannot start, fails, exceeds `timeout_s` or leaves its output open.
@@ -165,7 +165,7 @@ async def run(
             raise ScriptError(
                 "ScriptFailed", name, "failed: its lines end with CRLF, so no interpreter is found; use LF"
             )
-        last_output = log.last_output()
+        last_output = log.get_last_output()
         raise ScriptError("ScriptFailed", name, f"failed with {exit_description}{last_output and f': {last_output}'}")
 
 
@@ -189,7 +189,7 @@ def build_sandbox(
     for path in (directory.home, directory.temporary):
         path.mkdir(mode=0o700, exist_ok=True)
     token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
-    return wrapper(
+    return build_wrapper(
         data_dir,
         directory.temporary,
         readable=[Path(token)] if token else [],
@@ -249,16 +249,16 @@ async def _terminate(pid: int, exit_future: asyncio.Future[int], *, sandboxed: b
     """Sends SIGTERM to a script's process group, and SIGKILL at most `KILL_AFTER_S` seconds later."""
     if sandboxed:
         terminate(pid)
-    elif not _signal(pid, signal.SIGTERM):
+    elif not _send_signal(pid, signal.SIGTERM):
         return
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(KILL_AFTER_S):
             await asyncio.shield(exit_future)
-    _signal(pid, signal.SIGKILL)
+    _send_signal(pid, signal.SIGKILL)
     await exit_future
 
 
-def _signal(group: int, signal_number: int) -> bool:
+def _send_signal(group: int, signal_number: int) -> bool:
     try:
         os.killpg(group, signal_number)
     except ProcessLookupError:

@@ -197,7 +197,9 @@ def _matches(relative_path: str, pattern: str) -> bool:
     if pattern == "**":
         return True
     # Path and pattern must have the same number of slashes. Then `*` cannot match a slash.
-    return relative_path.count("/") == pattern.count("/") and wildcards.like(relative_path, _compile_pattern(pattern))
+    return relative_path.count("/") == pattern.count("/") and wildcards.matches(
+        relative_path, _compile_pattern(pattern)
+    )
 
 
 @functools.lru_cache(maxsize=wildcards.PARSED_MAX)

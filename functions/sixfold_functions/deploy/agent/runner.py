@@ -27,10 +27,10 @@ from sixfold.files.archive import unpack
 from sixfold.files.lock import FileLock
 from sixfold_functions.deploy import signed_command
 from sixfold_functions.deploy.agent import hook_script, installer, messages
-from sixfold_functions.deploy.agent.agent import backoff_s
+from sixfold_functions.deploy.agent.agent import compute_backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_directory import StateDirectory, safe_name
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.sandbox import search_path
@@ -76,7 +76,7 @@ class _Runner:
         self._connection = Connection(settings)
         self._clock = clock
         self._endpoint: CredentialsEndpoint | None = None
-        self._group_id = safe_name(command.group_id)
+        self._group_id = to_safe_name(command.group_id)
         self._revision = self._directory.revision(self._group_id, command.deployment_id)
         self._interruptible: asyncio.Future[None] | None = None
         self._stop_reason = ""
@@ -152,7 +152,7 @@ class _Runner:
         if event == "Install":
             return _Job(INSTALL_S_MAX, lambda: asyncio.to_thread(self._install))
         revision = (
-            self._revision if (self._revision / "spec").exists() else self._directory.last_install(self._group_id)
+            self._revision if (self._revision / "spec").exists() else self._directory.find_last_install(self._group_id)
         )
         if revision is None or not (scripts := _read_spec(revision).hooks.get(event)):
             return None
@@ -209,7 +209,7 @@ class _Runner:
         command, uid = self._command, hook_script.resolve_user(script.location, script.runas)[0]
         return {
             **command.environment,
-            **(self._endpoint.environment(uid) if self._endpoint else {}),
+            **(self._endpoint.build_environment(uid) if self._endpoint else {}),
             "PATH": search_path(),
             "LANG": "C.UTF-8",
             "LIFECYCLE_EVENT": event,
@@ -223,8 +223,8 @@ class _Runner:
         }
 
     async def _download(self) -> None:
-        path = self._revision / f"{safe_name(self._command.artifact)}.tar.gz"
-        cached_path = await asyncio.to_thread(self._directory.cached_artifact, self._command.artifact)
+        path = self._revision / f"{to_safe_name(self._command.artifact)}.tar.gz"
+        cached_path = await asyncio.to_thread(self._directory.find_cached_artifact, self._command.artifact)
         if cached_path is None:
             await self._run_until_stopped(lambda: self._fetch(path))
         elif cached_path != path:
@@ -247,7 +247,7 @@ class _Runner:
                 if self._clock.monotonic() > deadline_s:
                     raise
             failures += 1
-            await self._clock.sleep(backoff_s(failures))
+            await self._clock.sleep(compute_backoff_s(failures))
 
     def _unpack(self, path: Path) -> None:
         archive = self._revision / "archive"

@@ -16,7 +16,7 @@ from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
 
 
-def instance_directory(data_dir: Path, instance: str) -> Path:
+def get_instance_directory(data_dir: Path, instance: str) -> Path:
     """Returns the directory of a deployment instance whose agent runs on this machine."""
     return data_dir / "deploy" / "instances" / instance
 
@@ -27,8 +27,8 @@ def build_settings(data_dir: Path, instance: str) -> Settings:
     return Settings(
         instance=instance,
         gateway=str(data_dir / system_file.GATEWAY_FILE),
-        directory=str(instance_directory(data_dir, instance)),
-        credential=str(registration.local_credential(data_dir, instance)),
+        directory=str(get_instance_directory(data_dir, instance)),
+        credential=str(registration.ensure_local_credential(data_dir, instance)),
         public_key=str(signed_command.ensure_key_pair(data_dir)),
         data_dir=str(data_dir),
     )

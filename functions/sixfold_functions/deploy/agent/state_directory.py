@@ -36,7 +36,7 @@ def open_pinned(target: Path, top: Path) -> Iterator[Path]:
     platform.require_procfs("a deployment")
     handle = platform.open_path(target)
     try:
-        path = platform.descriptor_path(handle)
+        path = platform.get_descriptor_path(handle)
         if not path.readlink().is_relative_to(top.resolve()):
             raise OutsideRootError(f"{target} leads out of {top} through a symbolic link")
         yield path
@@ -70,11 +70,11 @@ class StateDirectory:
 
         The directory contains `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`.
         """
-        return self._revisions / group_id / safe_name(deployment_id)
+        return self._revisions / group_id / to_safe_name(deployment_id)
 
-    def cached_artifact(self, digest: str) -> Path | None:
+    def find_cached_artifact(self, digest: str) -> Path | None:
         """Returns an artifact that an earlier deployment has downloaded, if it is still there and undamaged."""
-        for path in self._revisions.glob(f"*/*/{safe_name(digest)}.tar.gz"):
+        for path in self._revisions.glob(f"*/*/{to_safe_name(digest)}.tar.gz"):
             with path.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() == digest:
                     return path
@@ -88,7 +88,7 @@ class StateDirectory:
         """Returns the path of the file that lists the steps of the group's last installation, for operators to read."""
         return self._instructions / f"{group_id}-install.json"
 
-    def last_install(self, group_id: str) -> Path | None:
+    def find_last_install(self, group_id: str) -> Path | None:
         """Returns the revision directory of the last successful Install, or None."""
         try:
             deployment_id = (self._instructions / f"{group_id}_last_successful_install").read_text()
@@ -115,15 +115,15 @@ class StateDirectory:
 
         Always keeps the revision named `current` and the one that was installed last.
         """
-        last = self.last_install(group_id)
-        retained = {safe_name(current), last.name if last else ""}
+        last = self.find_last_install(group_id)
+        retained = {to_safe_name(current), last.name if last else ""}
         directories = sorted((self._revisions / group_id).iterdir(), key=lambda directory: directory.stat().st_mtime_ns)
         removable = [directory for directory in directories if directory.name not in retained]
         for directory in removable[: max(0, len(directories) - REVISIONS_MAX)]:
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def safe_name(identifier: str) -> str:
+def to_safe_name(identifier: str) -> str:
     """Returns `identifier` if it is a safe file name, otherwise its SHA-256 digest."""
     stripped = identifier.replace("-", "").replace("_", "").replace(".", "")
     if stripped.isascii() and stripped.isalnum() and len(identifier) <= 100 and not identifier.startswith("."):

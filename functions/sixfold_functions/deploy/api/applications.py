@@ -39,11 +39,11 @@ def check_application_limit(request: Request) -> None:
 async def _get(request: Request) -> Result:
     name = request.parameters["applicationName"]
     await request.authorize_application(name)
-    return {"application": _to_info(request.application(name))}
+    return {"application": _to_info(request.require_application(name))}
 
 
 async def _get_many(request: Request) -> Result:
-    applications = [await request.authorize_application(name) for name in request.batch("applicationNames")]
+    applications = [await request.authorize_application(name) for name in request.parse_batch("applicationNames")]
     return {"applicationsInfo": [_to_info(application) for application in applications if application]}
 
 
@@ -54,13 +54,13 @@ def _to_info(application: Application) -> Result:
 async def _list(request: Request) -> Result:
     await request.authorize(build_arn("application", "*"))
     applications = request.catalog.applications.values()
-    return request.page_of_names("applications", (application.name for application in applications))
+    return request.paginate_names("applications", (application.name for application in applications))
 
 
 async def _rename(request: Request) -> Result:
     name = request.parameters["applicationName"]
     await request.authorize_application(name)
-    application, new_name = request.application(name), request.parameters.get("newApplicationName", name)
+    application, new_name = request.require_application(name), request.parameters.get("newApplicationName", name)
     if new_name != name and await request.authorize_application(new_name):
         message = f"The application name: {new_name} you want to update to already exist"
         raise AwsError("ApplicationAlreadyExistsException", message)

@@ -23,12 +23,12 @@ PAGE_SIZE = 50
 _UNSUPPORTED = ("OKActions", "AlarmActions", "InsufficientDataActions", "ActionConfiguration", "Tags")
 
 
-def _arn(name: str) -> str:
+def _format_arn(name: str) -> str:
     return f"arn:aws:cloudwatch:{account.REGION}:{account.ACCOUNT}:alarm:{name}"
 
 
 async def _authorize_alarm(request: Request, name: str) -> Alarm | None:
-    await request.authorize(_arn(name))
+    await request.authorize(_format_arn(name))
     return request.catalog.alarms.get(name)
 
 
@@ -79,7 +79,7 @@ async def _describe(request: Request) -> Result:
     parameters = request.parameters
     names, prefix = parameters.get("AlarmNames"), parameters.get("AlarmNamePrefix", "")
     for name in names or ("*",):
-        await request.authorize(_arn(name))
+        await request.authorize(_format_arn(name))
     # Alarms have no actions and no composite alarms here, so these filters match none.
     unmatched_filters = parameters.keys() & {"ActionPrefix", "ChildrenOfAlarmName", "ParentsOfAlarmName"}
     stored_alarms = (
@@ -93,7 +93,7 @@ async def _describe(request: Request) -> Result:
         if name.startswith(prefix) and (not names or name in names)
     )
     size = parameters.get("MaxRecords", PAGE_SIZE)
-    page = request.page("MetricAlarms", matching, size=size, cursor="NextToken", code="InvalidNextToken")
+    page = request.build_page("MetricAlarms", matching, size=size, cursor="NextToken", code="InvalidNextToken")
     descriptions = await asyncio.gather(*(_describe_alarm(request, alarm) for alarm in page["MetricAlarms"]))
     filtered = [
         alarm for alarm in descriptions if alarm["StateValue"] == parameters.get("StateValue", alarm["StateValue"])
@@ -107,7 +107,7 @@ async def _describe_alarm(request: Request, alarm: Alarm) -> Result:
     return {
         **alarm.metric,
         "AlarmName": alarm.name,
-        "AlarmArn": _arn(alarm.name),
+        "AlarmArn": _format_arn(alarm.name),
         "StateValue": state.value,
         "StateReason": reason,
         "StateReasonData": alarm.reason_data,

@@ -149,7 +149,7 @@ async def _get(request: Request) -> Result:
 
 async def _list(request: Request) -> Result:
     await request.authorize(build_arn("deploymentconfig", "*"))
-    return request.page_of_names("deploymentConfigsList", (*_PREDEFINED, *request.catalog.configs))
+    return request.paginate_names("deploymentConfigsList", (*_PREDEFINED, *request.catalog.configs))
 
 
 async def _delete(request: Request) -> Result:

@@ -58,16 +58,16 @@ async def _create(request: Request) -> Result:
     parameters, process = request.parameters, request.process
     names = parameters["applicationName"], parameters["deploymentGroupName"]
     await request.authorize_group(*names)
-    group = request.group(*names)
+    group = request.require_group(*names)
     await _check_options(request, group)
-    deployments = (await client.read_history(process)).newest_first(group.id)
+    deployments = (await client.read_history(process)).list_newest_first(group.id)
     _find_replaced(request, group, deployments)
     location = await _resolve_revision(request, group, deployments)
     deployment_request = DeploymentRequested(
         deployment_id=model.derive_deployment_id(secrets.token_hex()),
         application=names[0],
         group=names[1],
-        revision=revisions.revision_name(location),
+        revision=revisions.format_revision_name(location),
         artifact="",
         creator="user",
         ignore_application_stop_failures=parameters.get("ignoreApplicationStopFailures", False),
@@ -97,10 +97,10 @@ async def _create(request: Request) -> Result:
         )
     async with groups.lock(request, [group]):
         # Another call may have deleted the group or created a deployment in the meantime.
-        current = (await catalog.read(process)).group(*names)
+        current = (await catalog.read(process)).find_group(*names)
         if current is None or current.id != group.id:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {names[1]}")
-        replaced = _find_replaced(request, group, (await client.read_history(process)).newest_first(group.id))
+        replaced = _find_replaced(request, group, (await client.read_history(process)).list_newest_first(group.id))
         await request.commit(deploymentId=deployment_request.deployment_id)
         for deployment in replaced:
             await client.signal(
@@ -176,20 +176,22 @@ async def _resolve_revision(
     name = request.parameters["applicationName"]
     if "revision" not in request.parameters:
         await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
-        target = revisions.target_revision(deployments)
+        target = revisions.find_target_revision(deployments)
         if target is None:
             raise AwsError("RevisionRequiredException", "Revision is missing, and none has succeeded in this group")
         return target
     location = revisions.validate_location(request.parameters["revision"])
     if group.compute_platform == "Server" and location["revisionType"] not in ("S3", "GitHub"):
         raise AwsError("InvalidRevisionException", "A revision for servers must be in S3 or on GitHub")
-    is_registered = revisions.revision_key(request.application(name), location) in request.catalog.revisions
+    is_registered = (
+        revisions.build_revision_key(request.require_application(name), location) in request.catalog.revisions
+    )
     if is_registered or _find_by_artifact(deployments, location):
         await request.authorize_application(name, action="codedeploy:GetApplicationRevision")
     else:
         await request.authorize_application(name, action="codedeploy:RegisterApplicationRevision")
         async with catalog.lock(request.process):
-            changes = revisions.build_registration(request, request.application(name), location)
+            changes = revisions.build_registration(request, request.require_application(name), location)
             await catalog.write(request.process, *changes)
     return location
 
@@ -201,7 +203,9 @@ def _find_by_artifact(deployments: Sequence[DeploymentChanged], location: Revisi
         for deployment in deployments
         if deployment.artifact and revisions.get_location(deployment) != location
     )
-    return next((deployment for deployment in downloaded if revisions.artifact_location(deployment) == location), None)
+    return next(
+        (deployment for deployment in downloaded if revisions.build_artifact_location(deployment) == location), None
+    )
 
 
 # Reading.
@@ -213,7 +217,7 @@ async def _authorize_deployment(
     """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
     deployment = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
     if deployment is not None:
-        await request.authorize_group(*_current_names(request, deployment))
+        await request.authorize_group(*_get_current_names(request, deployment))
     elif not _ID.fullmatch(deployment_id):
         message = f"Specified DeploymentId is not in the valid format: {deployment_id[:ECHO_CHARS_MAX]}"
         raise AwsError("InvalidDeploymentIdException", message)
@@ -231,7 +235,7 @@ async def _get_deployment(request: Request, history: client.History | None = Non
     return deployment
 
 
-def _current_names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
+def _get_current_names(request: Request, deployment: DeploymentChanged) -> tuple[str, str]:
     """Returns the current names of a deployment's application and group.
 
     If the application or the group was deleted, returns the names that are stored with the deployment.
@@ -256,10 +260,10 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
 
     Settings that were not given when the deployment was created come from its deployment group as it is now.
     """
-    application, name = _current_names(request, deployment)
+    application, name = _get_current_names(request, deployment)
     group = request.catalog.groups.get(deployment.group_id)
     settings = to_members(group) if group else {}
-    others = history.newest_first(deployment.group_id)
+    others = history.list_newest_first(deployment.group_id)
     earlier = [other for other in others if other.created_at_ms < deployment.created_at_ms]
     options, has_ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
     style = replace(group.style, deployment_type="IN_PLACE") if group else DeploymentStyle()
@@ -278,16 +282,16 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
         "deploymentConfigName": deployment.config or settings.get("deploymentConfigName"),
         "deploymentStyle": to_members(style),
         "revision": revisions.get_location(deployment),
-        "previousRevision": revisions.target_revision(earlier),
+        "previousRevision": revisions.find_target_revision(earlier),
         "status": deployment.status,
         "deploymentStatusMessages": [deployment.reason] * bool(deployment.reason) + ["paused"] * deployment.paused,
-        "errorInformation": _error_information(deployment),
+        "errorInformation": _format_error_information(deployment),
         "createTime": deployment.created_at_ms / 1000,
         "completeTime": deployment.changed_at_ms / 1000 if has_ended else None,
         "ignoreApplicationStopFailures": deployment.ignore_application_stop_failures,
         "updateOutdatedInstancesOnly": False,
         "instanceTerminationWaitTimeStarted": deployment.status == model.BAKING,
-        **_origin(deployment),
+        **_format_origin(deployment),
     }
     if deployment.targets or has_ended:
         info["deploymentOverview"] = {**dict.fromkeys(_TARGET_STATUSES, 0), **deployment.targets}
@@ -300,12 +304,12 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
     return info
 
 
-def _error_information(deployment: DeploymentChanged) -> Result | None:
+def _format_error_information(deployment: DeploymentChanged) -> Result | None:
     code = "DEPLOYMENT_PREEMPTED" if deployment.reason.startswith(_PREEMPTED) else deployment.error_code
     return {"code": code, "message": _MESSAGES.get(code, deployment.reason)} if code else None
 
 
-def _origin(deployment: DeploymentChanged) -> Result:
+def _format_origin(deployment: DeploymentChanged) -> Result:
     """Returns the fields `creator` and `rollbackInfo` for the API's description of a deployment.
 
     `rollbackInfo` links a failed deployment and its rollback to each other.
@@ -333,7 +337,8 @@ async def _get(request: Request) -> Result:
 async def _get_many(request: Request) -> Result:
     history = await client.read_history(request.process)
     deployments = [
-        await _authorize_deployment(request, history, deployment_id) for deployment_id in request.batch("deploymentIds")
+        await _authorize_deployment(request, history, deployment_id)
+        for deployment_id in request.parse_batch("deploymentIds")
     ]
     return {"deploymentsInfo": [_to_info(request, history, deployment) for deployment in deployments if deployment]}
 
@@ -343,7 +348,7 @@ async def _list(request: Request) -> Result:
     application, name = parameters.get("applicationName"), parameters.get("deploymentGroupName")
     if application and name:
         await request.authorize_group(application, name)
-        group_id = request.group(application, name).id
+        group_id = request.require_group(application, name).id
     elif application:
         raise AwsError("DeploymentGroupNameRequiredException", "Deployment group name is missing")
     elif name:
@@ -358,14 +363,14 @@ async def _list(request: Request) -> Result:
         raise AwsError("InvalidTimeRangeException", "The start of createTimeRange is after its end")
     statuses = parameters.get("includeOnlyStatuses")
     deployments = (
-        [] if parameters.get("externalId") else (await client.read_history(request.process)).newest_first(group_id)
+        [] if parameters.get("externalId") else (await client.read_history(request.process)).list_newest_first(group_id)
     )
     items = (
         (f"{10**15 - deployment.created_at_ms:015d}/{deployment.deployment_id}", deployment.deployment_id)
         for deployment in deployments
         if start_ms <= deployment.created_at_ms <= end_ms and (not statuses or deployment.status in statuses)
     )
-    return request.page("deployments", items)
+    return request.build_page("deployments", items)
 
 
 # Stopping and continuing.
@@ -381,7 +386,7 @@ async def _stop(request: Request) -> Result:
     if deployment.status == model.STOPPED:
         message = "No more commands will be scheduled for execution in the deployment instances"
         return {"status": "Succeeded", "statusMessage": message}
-    caller = iam.session_arn(request.session) if request.gateway else "an operator"
+    caller = iam.format_session_arn(request.session) if request.gateway else "an operator"
     reason, rollback = f"stopped by {caller}", request.parameters.get("autoRollbackEnabled")
     await client.signal(request.process, deployment, "stop", source=SOURCE, reason=reason, rollback=rollback)
     return {"status": "Pending", "statusMessage": "Stopping the deployment"}
@@ -407,7 +412,7 @@ async def _skip_wait(request: Request) -> Result:
 async def _end_wait(request: Request, status: str, signal: str, code: str) -> Result:
     """Sends `signal` to a blue/green deployment that is waiting, so that the deployment continues.
 
-    `status` is the expected status. If a running deployment has another one, raises AwsError with the code `code`.
+    `status` is the expected status. If a running deployment has another one, raises AwsError with `code`.
     """
     deployment = await _get_deployment(request)
     name = f"deployment {deployment.deployment_id}"
@@ -511,19 +516,19 @@ async def _get_instance(request: Request) -> Result:
 
 
 async def _get_targets(request: Request) -> Result:
-    ids = request.batch("targetIds", TARGETS_MAX, "DeploymentTargetListSizeExceededException")
+    ids = request.parse_batch("targetIds", TARGETS_MAX, "DeploymentTargetListSizeExceededException")
     return {"deploymentTargets": [_as_target(summary) for summary in await _read_summaries(request, ids)]}
 
 
 async def _get_instances(request: Request) -> Result:
-    summaries = await _read_summaries(request, request.batch("instanceIds", TARGETS_MAX))
+    summaries = await _read_summaries(request, request.parse_batch("instanceIds", TARGETS_MAX))
     return {"instancesSummary": summaries, "errorMessage": ""}
 
 
-async def _page_of_targets(request: Request, member: str, statuses: Sequence[str], labels: Sequence[str]) -> Result:
+async def _paginate_targets(request: Request, member: str, statuses: Sequence[str], labels: Sequence[str]) -> Result:
     targets = (await _read_targets(request)).values()
     matching = (target for target in targets if target.status in (statuses or _TARGET_STATUSES))
-    return request.page_of_names(
+    return request.paginate_names(
         member, (target.instance for target in matching if not labels or target.label in labels)
     )
 
@@ -535,7 +540,7 @@ async def _list_targets(request: Request) -> Result:
         raise AwsError("InvalidInstanceStatusException", f"A TargetStatus is one of {', '.join(_TARGET_STATUSES)}")
     if not set(labels) <= {"Blue", "Green"}:
         raise AwsError("InvalidInstanceTypeException", "A ServerInstanceLabel is Blue or Green")
-    return await _page_of_targets(request, "targetIds", statuses, labels)
+    return await _paginate_targets(request, "targetIds", statuses, labels)
 
 
 async def _list_instances(request: Request) -> Result:
@@ -543,7 +548,7 @@ async def _list_instances(request: Request) -> Result:
         request.parameters.get("instanceStatusFilter", ()),
         request.parameters.get("instanceTypeFilter", ()),
     )
-    return await _page_of_targets(request, "instancesList", statuses, labels)
+    return await _paginate_targets(request, "instancesList", statuses, labels)
 
 
 _POLLED_AGE_S = 1.0

@@ -62,7 +62,10 @@ _DEFAULTS: Result = {
 async def _create(request: Request) -> Result:
     application_name, name = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
     existing = await request.authorize_group(application_name, name)
-    application, arn = request.application(application_name), build_arn("deploymentgroup", f"{application_name}/{name}")
+    application, arn = (
+        request.require_application(application_name),
+        build_arn("deploymentgroup", f"{application_name}/{name}"),
+    )
     if existing:
         raise _name_taken_error(name)
     check_group_limit(request, application)
@@ -84,7 +87,7 @@ async def _create(request: Request) -> Result:
 async def _update(request: Request) -> Result:
     application, name = request.parameters["applicationName"], request.parameters["currentDeploymentGroupName"]
     await request.authorize_group(application, name)
-    group, new_name = request.group(application, name), request.parameters.get("newDeploymentGroupName", name)
+    group, new_name = request.require_group(application, name), request.parameters.get("newDeploymentGroupName", name)
     if new_name != name and await request.authorize_group(application, new_name):
         raise _name_taken_error(new_name)
     if "serviceRoleArn" in request.parameters:
@@ -111,13 +114,17 @@ def _name_taken_error(name: str) -> AwsError:
 async def _get(request: Request) -> Result:
     names = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
     await request.authorize_group(*names)
-    return {"deploymentGroupInfo": _to_info(request, request.group(*names), await client.read_history(request.process))}
+    return {
+        "deploymentGroupInfo": _to_info(
+            request, request.require_group(*names), await client.read_history(request.process)
+        )
+    }
 
 
 async def _get_many(request: Request) -> Result:
     application = request.parameters["applicationName"]
-    groups = [await request.authorize_group(application, name) for name in request.batch("deploymentGroupNames")]
-    request.application(application)
+    groups = [await request.authorize_group(application, name) for name in request.parse_batch("deploymentGroupNames")]
+    request.require_application(application)
     history = await client.read_history(request.process)
     return {
         "deploymentGroupsInfo": [_to_info(request, group, history) for group in groups if group],
@@ -126,13 +133,13 @@ async def _get_many(request: Request) -> Result:
 
 
 def _to_info(request: Request, group: Group, history: client.History) -> Result:
-    deployments = history.newest_first(group.id)
+    deployments = history.list_newest_first(group.id)
     last_successful = next((deployment for deployment in deployments if deployment.status == model.SUCCEEDED), None)
     return {
         **_DEFAULTS,
         **to_members(group),
         "applicationName": request.parameters["applicationName"],
-        "targetRevision": revisions.target_revision(deployments),
+        "targetRevision": revisions.find_target_revision(deployments),
         "lastSuccessfulDeployment": last_successful and _to_last_deployment_info(last_successful),
         "lastAttemptedDeployment": _to_last_deployment_info(deployments[0]) if deployments else None,
     }
@@ -150,8 +157,8 @@ def _to_last_deployment_info(deployment: DeploymentChanged) -> Result:
 async def _list(request: Request) -> Result:
     name = request.parameters["applicationName"]
     await request.authorize_application(name)
-    names = (group.name for group in request.list_groups(request.application(name)))
-    return {"applicationName": name, **request.page_of_names("deploymentGroups", names)}
+    names = (group.name for group in request.list_groups(request.require_application(name)))
+    return {"applicationName": name, **request.paginate_names("deploymentGroups", names)}
 
 
 async def _delete(request: Request) -> Result:
@@ -172,7 +179,7 @@ async def delete(request: Request, groups: Sequence[Group], *changes: catalog.Ch
         history = await client.read_history(request.process)
         for group in groups:
             # Newest first, so that no waiting deployment starts when the running one ends.
-            for deployment in history.newest_first(group.id):
+            for deployment in history.list_newest_first(group.id):
                 if deployment.status not in model.ENDED and not deployment.creator.startswith(model.ROLLBACK):
                     signal = "finish" if deployment.status == model.BAKING else "stop"
                     reason = "its deployment group was deleted"
@@ -192,7 +199,7 @@ async def lock(request: Request, groups: Sequence[Group]) -> AsyncIterator[None]
     locks = await request.process.resources.get(Locks)
     async with contextlib.AsyncExitStack() as stack:
         for group in groups:
-            await stack.enter_async_context(locks.group(group.id))
+            await stack.enter_async_context(locks.lock_group(group.id))
         yield
 
 

@@ -80,7 +80,7 @@ async def _get_existing(request: Request, name: str) -> Instance:
 async def _register(request: Request) -> Result:
     name, instances = request.parameters["instanceName"], request.catalog.instances
     existing = await _authorize_instance(request, name)
-    member = _identity_member(request.parameters)
+    member = _get_identity_member(request.parameters)
     arn, (code, form, in_use_message) = request.parameters[member], _IDENTITIES[member]
     if not re.fullmatch(form, arn, re.ASCII):
         raise AwsError(f"Invalid{code}Exception", f"{member} is {arn[:ECHO_CHARS_MAX]!r}; expected the form {form}")
@@ -101,7 +101,7 @@ def _check_instance_limit(request: Request) -> None:
         raise AwsError("InstanceLimitExceededException", f"There are {INSTANCES_MAX} instances; deregister one")
 
 
-def _identity_member(parameters: Result) -> str:
+def _get_identity_member(parameters: Result) -> str:
     members = [member for member in _IDENTITIES if parameters.get(member)]
     if not members:
         raise AwsError(
@@ -139,7 +139,7 @@ def _to_info(instance: Instance) -> Result:
 
 
 async def _get_many(request: Request) -> Result:
-    instances = [await _authorize_instance(request, name) for name in request.batch("instanceNames")]
+    instances = [await _authorize_instance(request, name) for name in request.parse_batch("instanceNames")]
     return {"instanceInfos": [_to_info(instance) for instance in instances if instance]}
 
 
@@ -149,11 +149,11 @@ async def _list(request: Request) -> Result:
     filters = msgspec.convert(request.parameters.get("tagFilters", []), TagFilters)
     instances = {} if request.parameters.get("registrationStatus") == "Deregistered" else request.catalog.instances
     names = (name for name, instance in instances.items() if not filters or matches_any(filters, instance.tags))
-    return request.page_of_names("instanceNames", names)
+    return request.paginate_names("instanceNames", names)
 
 
 async def _get_requested(request: Request) -> list[Instance]:
-    names = request.batch("instanceNames", code="InstanceLimitExceededException")
+    names = request.parse_batch("instanceNames", code="InstanceLimitExceededException")
     return [await _get_existing(request, name) for name in names]
 
 

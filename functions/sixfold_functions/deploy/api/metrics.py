@@ -33,7 +33,7 @@ async def _collect_samples(process: Process) -> list[Sample]:
     deployments = Counter(dict.fromkeys((*model.NEXT, *model.ENDED), 0))
     instances = Counter(dict.fromkeys((model.PENDING, model.IN_PROGRESS, model.READY, *model.TARGET_ENDED), 0))
     newest: dict[str, DeploymentChanged] = {}
-    for deployment in (await client.read_history(process)).newest_first():
+    for deployment in (await client.read_history(process)).list_newest_first():
         deployments[deployment.status] += 1
         if deployment.status not in model.ENDED:
             instances.update(deployment.targets)

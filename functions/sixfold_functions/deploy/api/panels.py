@@ -46,7 +46,7 @@ async def _read_names(view: View, deployment: DeploymentChanged) -> tuple[str, s
     if group and application:
         return application.name, group.name, group.tags
     # The group was deleted. If a new group has the same names, its tags apply, as in the API.
-    successor = deploy_catalog.group(deployment.application, deployment.group)
+    successor = deploy_catalog.find_group(deployment.application, deployment.group)
     return deployment.application, deployment.group, successor.tags if successor else {}
 
 
@@ -69,11 +69,11 @@ async def _filter_visible(view: View, newest_first: Sequence[DeploymentChanged])
     return visible
 
 
-def _deployment_link(deployment_id: str, text: str = "") -> Link:
+def _link_deployment(deployment_id: str, text: str = "") -> Link:
     return link(text or deployment_id[:13], "deployments", id=deployment_id)
 
 
-def _progress(deployment: DeploymentChanged) -> list[Cell]:
+def _format_progress(deployment: DeploymentChanged) -> list[Cell]:
     counted = ((blocks.status(state), count) for state, count in deployment.targets.items() if count)
     return [Status(f"{count} {state.text.lower()}", state.tone) for state, count in counted]
 
@@ -109,7 +109,7 @@ async def _build_actions(view: View, history: client.History, deployment: Deploy
 async def _build_rollback_actions(view: View, history: client.History, deployment: DeploymentChanged) -> list[Action]:
     """Returns the button that deploys the previous revision again, if `deployment` is the newest of its group."""
     # A deployment for instances that joined does not change the group's revision.
-    newest_first = [other for other in history.newest_first(deployment.group_id) if other.creator != model.JOIN]
+    newest_first = [other for other in history.list_newest_first(deployment.group_id) if other.creator != model.JOIN]
     deployment_id = deployment.deployment_id
     if revisions.is_repair(deployment) or newest_first[0].deployment_id != deployment_id:
         return []
@@ -128,7 +128,7 @@ async def _build_rollback_actions(view: View, history: client.History, deploymen
         "CreateDeployment",
         applicationName=application,
         deploymentGroupName=group,
-        revision=revisions.artifact_location(last_good),
+        revision=revisions.build_artifact_location(last_good),
         description=f"Rolls back {deployment_id}",
         ignoreApplicationStopFailures=True,
     )
@@ -146,15 +146,15 @@ async def _show(view: View) -> Page:
         return await _show_deployment(view, history, deployment_id)
     rows: list[Sequence[Cell]] = [
         (
-            _deployment_link(deployment.deployment_id),
+            _link_deployment(deployment.deployment_id),
             blocks.status(deployment.status),
             "/".join((await _read_names(view, deployment))[:2]),
             Code(deployment.revision[:12]),
-            _progress(deployment),
+            _format_progress(deployment),
             Time(deployment.created_at_ms),
             [*await _build_actions(view, history, deployment)],
         )
-        for deployment in await _filter_visible(view, history.newest_first())
+        for deployment in await _filter_visible(view, history.list_newest_first())
     ]
     columns = ("Deployment", "Status", "Group", "Revision", "Instances", "Created", "Actions")
     return Page("Deployments", [Table("", columns, rows, "No deployments. A pipeline or `sixfold deploy` starts one.")])
@@ -171,10 +171,10 @@ async def _show_deployment(view: View, history: client.History, deployment_id: s
         "Configuration": info.get("deploymentConfigName"),
         "Created": blocks.time(info["createTime"]),
         "Ended": blocks.time(info.get("completeTime")),
-        "Instances": _progress(deployment),
+        "Instances": _format_progress(deployment),
         "Message": "; ".join(info["deploymentStatusMessages"]),
-        "Rolled back by": (rollback_id := related.get("rollbackDeploymentId")) and _deployment_link(rollback_id),
-        "Rolls back": (trigger_id := related.get("rollbackTriggeringDeploymentId")) and _deployment_link(trigger_id),
+        "Rolled back by": (rollback_id := related.get("rollbackDeploymentId")) and _link_deployment(rollback_id),
+        "Rolls back": (trigger_id := related.get("rollbackTriggeringDeploymentId")) and _link_deployment(trigger_id),
     }
     page_blocks: list[Block] = [DescriptionList("", facts)]
     readable = [
@@ -185,7 +185,7 @@ async def _show_deployment(view: View, history: client.History, deployment_id: s
         failed = (await call("ListDeploymentTargets", targetFilters={"TargetStatus": [model.FAILED]}))["targetIds"]
         ids = list(dict.fromkeys([*failed, *(await call("ListDeploymentTargets"))["targetIds"]]))
         batch = await call("BatchGetDeploymentTargets", targetIds=ids[: deployments.TARGETS_MAX]) if ids else {}
-        page_blocks += _target_blocks(
+        page_blocks += _build_target_blocks(
             [target["instanceTarget"] for target in batch.get("deploymentTargets", ())], deployment
         )
     trail, actions = [link("Deployments", "deployments")], await _build_actions(view, history, deployment)
@@ -200,7 +200,7 @@ async def _show_deployment(view: View, history: client.History, deployment_id: s
     )
 
 
-def _target_blocks(targets: Sequence[Any], deployment: DeploymentChanged) -> list[Block]:
+def _build_target_blocks(targets: Sequence[Any], deployment: DeploymentChanged) -> list[Block]:
     stages, logs = [], list[Block]()
     for target in targets:
         steps = []
@@ -216,13 +216,13 @@ def _target_blocks(targets: Sequence[Any], deployment: DeploymentChanged) -> lis
     return [*logs, blocks.Stages(f"{len(stages)} of {count} instances" if count > len(stages) else "Instances", stages)]
 
 
-async def _notices(view: View) -> list[Sequence[Cell]]:
+async def _list_notices(view: View) -> list[Sequence[Cell]]:
     history = await client.read_history(view.process)
     return [
         (
             blocks.status(deployment.status),
-            _deployment_link(deployment.deployment_id, f"Deployment to {deployment.application}/{deployment.group}"),
-            _progress(deployment),
+            _link_deployment(deployment.deployment_id, f"Deployment to {deployment.application}/{deployment.group}"),
+            _format_progress(deployment),
             [*await _build_actions(view, history, deployment)],
         )
         for deployment in await _filter_visible(
@@ -239,5 +239,5 @@ panel = Panel(
     show=_show,
     permission="codedeploy:ListDeployments",
     resource=build_arn("deploymentgroup", "*"),
-    notices=_notices,
+    notices=_list_notices,
 )

@@ -50,7 +50,7 @@ class Locks:
         self._process = process
         self._groups: weakref.WeakValueDictionary[str, FileLock] = weakref.WeakValueDictionary()
 
-    def group(self, group_id: str) -> contextlib.AbstractAsyncContextManager[None]:
+    def lock_group(self, group_id: str) -> contextlib.AbstractAsyncContextManager[None]:
         """Returns the lock that API calls hold to create a deployment in a group, or to rename or delete the group."""
         path = self._process.data_dir / "deploy.locks" / f"{group_id}.lock"
         lock = self._groups.setdefault(group_id, FileLock(path))
@@ -64,7 +64,7 @@ class Request(ApiRequest[Catalog]):
 
     async def authorize_application(self, name: str, *, action: str = "") -> Application | None:
         """Checks the caller's permission for an application. Returns the application; None if it does not exist."""
-        application = self.catalog.application(name)
+        application = self.catalog.find_application(name)
         await self.authorize(
             build_arn("application", name), action=action, tags=application.tags if application else {}
         )
@@ -72,24 +72,24 @@ class Request(ApiRequest[Catalog]):
 
     async def authorize_group(self, application: str, name: str, *, action: str = "") -> Group | None:
         """Checks the caller's permission for the deployment group `name`. Returns the group, or None if missing."""
-        group = self.catalog.group(application, name)
+        group = self.catalog.find_group(application, name)
         arn = build_arn("deploymentgroup", f"{application}/{name}")
         await self.authorize(arn, action=action, tags=group.tags if group else {})
         return group
 
     # The catalog.
 
-    def application(self, name: str) -> Application:
+    def require_application(self, name: str) -> Application:
         """Returns an application. Raises AwsError if there is none."""
-        application = self.catalog.application(name)
+        application = self.catalog.find_application(name)
         if application is None:
             raise AwsError("ApplicationDoesNotExistException", f"No application found for name: {name}")
         return application
 
-    def group(self, application: str, name: str) -> Group:
+    def require_group(self, application: str, name: str) -> Group:
         """Returns a deployment group. Raises AwsError if there is none."""
-        self.application(application)
-        group = self.catalog.group(application, name)
+        self.require_application(application)
+        group = self.catalog.find_group(application, name)
         if group is None:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {name}")
         return group
@@ -106,7 +106,7 @@ class Request(ApiRequest[Catalog]):
 
     # Lists.
 
-    def batch(self, member: str, limit: int = BATCH_MAX, code: str = "BatchLimitExceededException") -> list[str]:
+    def parse_batch(self, member: str, limit: int = BATCH_MAX, code: str = "BatchLimitExceededException") -> list[str]:
         """Returns the list of names in the API request's field `member`, without duplicates.
 
         Raises AwsError with the error code `code` if the list has more than `limit` names.
@@ -115,9 +115,9 @@ class Request(ApiRequest[Catalog]):
             raise AwsError(code, f"BatchGet size limit is {limit}")
         return list(dict.fromkeys(self.parameters[member]))
 
-    def page_of_names(self, member: str, names: Iterable[str]) -> Result:
+    def paginate_names(self, member: str, names: Iterable[str]) -> Result:
         """Sorts `names` alphabetically. Returns a response with the requested page of them in the field `member`."""
-        return self.page(member, ((name, name) for name in names))
+        return self.build_page(member, ((name, name) for name in names))
 
 
 def to_members(entry: msgspec.Struct) -> dict[str, Any]:

@@ -61,7 +61,7 @@ def _hash(location: RevisionLocation) -> str:
     return hashlib.sha256(json.dumps(text["sha256"] if text else location, sort_keys=True).encode()).hexdigest()[:32]
 
 
-def revision_name(location: RevisionLocation) -> str:
+def format_revision_name(location: RevisionLocation) -> str:
     """Returns a short name of a revision for people: its commit, its ETag, or a hash of its location."""
     name = location.get("gitHubLocation", {}).get("commitId") or location.get("s3Location", {}).get("eTag", "")
     return name.strip('"') if _NAME.fullmatch(name.strip('"')) else _hash(location)[:12]
@@ -74,15 +74,15 @@ def get_location(deployment: DeploymentChanged) -> RevisionLocation:
     """
     if deployment.location:
         return dict(json.loads(deployment.location))
-    return artifact_location(deployment)
+    return build_artifact_location(deployment)
 
 
-def artifact_location(deployment: DeploymentChanged) -> RevisionLocation:
+def build_artifact_location(deployment: DeploymentChanged) -> RevisionLocation:
     """Returns the `RevisionLocation` of a deployment's artifact in the bucket `sixfold`, where it never changes."""
     return {"revisionType": "S3", "s3Location": {"bucket": "sixfold", "key": deployment.artifact, "bundleType": "tgz"}}
 
 
-def target_revision(newest_first: Iterable[DeploymentChanged]) -> RevisionLocation | None:
+def find_target_revision(newest_first: Iterable[DeploymentChanged]) -> RevisionLocation | None:
     """Returns the revision of a deployment group's newest successful deployment.
 
     Rollbacks do not count. Neither do the automatic deployments that bring a new instance up to date.
@@ -105,7 +105,7 @@ def check_description(request: Request, subject: str) -> None:
         raise AwsError("DescriptionTooLongException", message)
 
 
-def revision_key(application: Application, location: RevisionLocation) -> str:
+def build_revision_key(application: Application, location: RevisionLocation) -> str:
     """Returns the key under which an application's revision is stored: `<application id>/<hash of location>`."""
     return f"{application.id}/{_hash(location)}"
 
@@ -120,7 +120,7 @@ def build_registration(
     request: Request, application: Application, location: RevisionLocation, description: str | None = None
 ) -> list[catalog.Change]:
     """Returns the changes that register the revision at `location`, or update its description."""
-    key, others = revision_key(application, location), list_revisions(request, application)
+    key, others = build_revision_key(application, location), list_revisions(request, application)
     revision = others.pop(key, Revision(location=location, register_time=request.now_s))
     if description is not None:
         revision = replace(revision, description=description)
@@ -131,7 +131,7 @@ def build_registration(
 
 async def _get_application(request: Request) -> Application:
     await request.authorize_application(request.parameters["applicationName"])
-    return request.application(request.parameters["applicationName"])
+    return request.require_application(request.parameters["applicationName"])
 
 
 async def _list_with_usage(request: Request, application: Application) -> dict[str, Result]:
@@ -153,19 +153,19 @@ async def _list_with_usage(request: Request, application: Application) -> dict[s
     }
     keys: dict[str, str] = {}
     for group in request.list_groups(application):
-        deployments = history.newest_first(group.id)
+        deployments = history.list_newest_first(group.id)
         for deployment in deployments:
             at_s, source = deployment.created_at_ms / 1000, deployment.location or deployment.artifact
             if source not in keys:
                 location = get_location(deployment)
-                keys[source] = revision_key(application, location)
+                keys[source] = build_revision_key(application, location)
                 unregistered = {"revisionLocation": location, "genericRevisionInfo": {"deploymentGroups": []}}
                 revisions.setdefault(keys[source], unregistered)
             info = revisions[keys[source]]["genericRevisionInfo"]
             for member, pick in (("registerTime", min), ("firstUsedTime", min), ("lastUsedTime", max)):
                 info[member] = pick(at_s, info.get(member, at_s))
-        if target := target_revision(deployments):
-            users = revisions[revision_key(application, target)]["genericRevisionInfo"]["deploymentGroups"]
+        if target := find_target_revision(deployments):
+            users = revisions[build_revision_key(application, target)]["genericRevisionInfo"]["deploymentGroups"]
             users.append(group.name)
     return revisions
 
@@ -181,7 +181,7 @@ async def _register(request: Request) -> Result:
 async def _get(request: Request) -> Result:
     application = await _get_application(request)
     revision = (await _list_with_usage(request, application)).get(
-        revision_key(application, validate_location(request.parameters["revision"]))
+        build_revision_key(application, validate_location(request.parameters["revision"]))
     )
     if revision is None:
         raise AwsError("RevisionDoesNotExistException", "No application revision found for revision.")
@@ -197,7 +197,7 @@ async def _get_many(request: Request) -> Result:
     if len(request.parameters["revisions"]) > BATCH_MAX:
         raise AwsError("BatchLimitExceededException", f"BatchGet size limit is {BATCH_MAX}")
     keys = dict.fromkeys(
-        revision_key(application, validate_location(location)) for location in request.parameters["revisions"]
+        build_revision_key(application, validate_location(location)) for location in request.parameters["revisions"]
     )
     revisions = await _list_with_usage(request, application)
     return {
@@ -224,14 +224,14 @@ async def _list(request: Request) -> Result:
         if not elsewhere and bool(info["deploymentGroups"]) is not unwanted:
             at_ms = round(1000 * info.get(parameters.get("sortBy", "registerTime"), 0))
             items.append((f"{10**15 + sign * at_ms:016d}/{key}", revision["revisionLocation"]))
-    return request.page("revisions", items)
+    return request.build_page("revisions", items)
 
 
 async def _list_tokens(request: Request) -> Result:
     from sixfold_functions.deploy.revision import sources  # an idle gateway does not need its archive and YAML readers
 
     await request.authorize("*")
-    return request.page_of_names("tokenNameList", sources.token_names(request.process.data_dir))
+    return request.paginate_names("tokenNameList", sources.list_token_names(request.process.data_dir))
 
 
 async def _delete_token(request: Request) -> Result:
@@ -239,7 +239,7 @@ async def _delete_token(request: Request) -> Result:
 
     await request.authorize("*")
     await request.commit()
-    if request.parameters["tokenName"].lower() in sources.token_names(request.process.data_dir):
+    if request.parameters["tokenName"].lower() in sources.list_token_names(request.process.data_dir):
         sources.delete_token(request.process.data_dir, request.parameters["tokenName"])
     return request.parameters
 

@@ -101,9 +101,9 @@ async def _authorize_resource(request: Request, unsupported: str) -> tuple[str, 
     return names[2], names[3], await request.authorize_group(names[2], names[3])
 
 
-async def _change(request: Request, added: Tags, removed: Iterable[str]) -> Result:
+async def _change_tags(request: Request, added: Tags, removed: Iterable[str]) -> Result:
     application, group, _ = await _authorize_resource(request, "The ARN: {} is not supported by CodeDeploy")
-    resource = request.group(application, group) if group else request.application(application)
+    resource = request.require_group(application, group) if group else request.require_application(application)
     remaining = {key: value for key, value in resource.tags.items() if key not in removed}
     tags = _merge_within_limit(remaining, added)
     if isinstance(resource, Group):
@@ -114,11 +114,11 @@ async def _change(request: Request, added: Tags, removed: Iterable[str]) -> Resu
 
 
 async def _tag(request: Request) -> Result:
-    return await _change(request, request.parameters["Tags"], ())
+    return await _change_tags(request, request.parameters["Tags"], ())
 
 
 async def _untag(request: Request) -> Result:
-    return await _change(request, (), set(request.parameters["TagKeys"]))
+    return await _change_tags(request, (), set(request.parameters["TagKeys"]))
 
 
 async def _list(request: Request) -> Result:

@@ -154,7 +154,7 @@ async def delete(process: Process, application: ApplicationArgument, group: Grou
     """
     from sixfold_functions.deploy.api import service
 
-    if (await catalog.read(process)).group(application, group) is None:  # the operation ignores a misspelled name
+    if (await catalog.read(process)).find_group(application, group) is None:  # the operation ignores a misspelled name
         raise UsageError(f"{application!r} has no group {group!r}; list the groups with `sixfold deploy group list`")
     await service.call(process, "DeleteDeploymentGroup", applicationName=application, deploymentGroupName=group)
     summary = {"application": application, "group": group, "deleted": True}

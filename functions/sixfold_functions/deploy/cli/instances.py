@@ -39,7 +39,7 @@ async def instances(process: Process) -> Result:
 
     deploy_catalog = await catalog.read(process)
     profiles = await instance_profiles(process)
-    last_seen = await client.last_seen(process)
+    last_seen = await client.read_last_seen(process)
     rows: list[dict[str, Any]] = [
         {
             "instance": name,

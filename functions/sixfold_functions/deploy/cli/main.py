@@ -205,7 +205,7 @@ async def list_(
     """
     rows = [
         deployment
-        for deployment in (await client.read_history(process)).newest_first()
+        for deployment in (await client.read_history(process)).list_newest_first()
         if group in ("", deployment.group) and application in ("", deployment.application)
     ][:limit]
     view = table(
@@ -267,7 +267,7 @@ def watch(
         history = await client.read_history(process)
         if not deployment and not history.deployments:
             raise UsageError("there are no deployments yet; create one with `sixfold deploy create`")
-        final_state = await follow(process, history.get(deployment) if deployment else history.newest_first()[0])
+        final_state = await follow(process, history.get(deployment) if deployment else history.list_newest_first()[0])
         if final_state.rollback_id:
             await follow(process, await client.wait_until_accepted(process, final_state.rollback_id))
         return final_state
@@ -382,7 +382,7 @@ async def github_token(
     from sixfold_functions.deploy.revision import sources
 
     if delete:
-        names = sources.token_names(process.data_dir)
+        names = sources.list_token_names(process.data_dir)
         if name.lower() not in names:  # the operation ignores a misspelled name
             raise UsageError(f"there is no token {name!r}; found {', '.join(names) or 'none'}")
         await service.call(process, "DeleteGitHubAccountToken", tokenName=name)

@@ -31,7 +31,7 @@ async def follow_changes(
     The callback `on_update` is called with each change of the deployment or of one of its instances.
     """
 
-    pending = PendingWork(deployment, await client.last_seen(process))
+    pending = PendingWork(deployment, await client.read_last_seen(process))
     outcome = f"The deployment continues afterwards; follow it with `sixfold deploy watch {deployment.deployment_id}`"
     wait = Wait(f"waiting for deployment {deployment.deployment_id}", needs="functions", outcome=outcome)
 
@@ -46,7 +46,7 @@ async def follow_changes(
                 on_change(change)
 
     has_ended = deployment.status in model.ENDED
-    targets = asyncio.create_task(forward(client.target_changes(process, deployment, follow=not has_ended)))
+    targets = asyncio.create_task(forward(client.read_target_changes(process, deployment, follow=not has_ended)))
     try:
         if not has_ended:
             on_change(deployment)
@@ -137,7 +137,7 @@ class ProgressPrinter:
         else:
             step, instance = change.step, change.instance
             summary = f"{instance}  {step.lifecycle_event}  {step.status}{step.message and ': '}{step.message}"
-            lines = [summary, *(f"  {line}" for line in _failure_output(step))]
+            lines = [summary, *(f"  {line}" for line in _get_failure_output(step))]
         if lines != self._last.get(instance):
             self._last[instance] = lines
             for line in filter(None, lines):
@@ -168,7 +168,7 @@ class ProgressTable:
             marks = "".join(
                 _MARKS.get(step.status, "[green]✓[/]" if step.ended_at_ms else "[dim]-[/]") for step in steps
             )
-            message = _join_lines([target.message, *(_failure_output(step) if step else ())])
+            message = _join_lines([target.message, *(_get_failure_output(step) if step else ())])
             table.add_row(
                 _format_name(target), _colorize(target.status), marks, step.lifecycle_event if step else "", message
             )
@@ -186,7 +186,7 @@ def build_details_table(deployment: DeploymentChanged, targets: Iterable[client.
             if step.started_at_ms or step.status == model.FAILED:
                 timed = step.started_at_ms and step.ended_at_ms
                 duration = f"{(step.ended_at_ms - step.started_at_ms) / 1000:.1f} s" if timed else ""
-                message = _join_lines([step.message, *_failure_output(step)])
+                message = _join_lines([step.message, *_get_failure_output(step)])
                 table.add_row("", "", step.lifecycle_event, _colorize(step.status), duration, message)
     return table
 
@@ -211,7 +211,7 @@ def _colorize(status: str) -> str:
     return f"[{_COLORS.get(status, 'default')}]{status}[/]"
 
 
-def _failure_output(step: Step) -> list[str]:
+def _get_failure_output(step: Step) -> list[str]:
     return step.log_tail.splitlines() if step.status == model.FAILED else []
 
 

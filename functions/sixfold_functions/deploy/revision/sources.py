@@ -103,7 +103,7 @@ async def resolve_artifact(process: Process, spec: DeploymentSpec) -> str:
     return artifact
 
 
-def bundle_environment(location: str) -> dict[str, str]:
+def build_bundle_environment(location: str) -> dict[str, str]:
     """Returns the environment variables that tell deployment scripts where a revision is stored in S3.
 
     The result is empty if `location` is invalid or not in S3.
@@ -199,7 +199,7 @@ async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
     url = f"s3://{location.bucket}/{location.key}"
     options: GetOptions = {"version": location.version} if location.version else {}
     try:
-        result = await obstore.get_async(_s3_store(location.bucket), location.key, options=options)
+        result = await obstore.get_async(_open_s3_store(location.bucket), location.key, options=options)
         actual = {"eTag": (result.meta["e_tag"] or "").strip('"'), "version": result.meta["version"] or "null"}
         for name, expected in (("eTag", location.e_tag.strip('"')), ("version", location.version)):
             if expected and actual[name] != expected:
@@ -218,16 +218,16 @@ async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
             _MISSING, f"{url} may not be read; start Sixfold with {S3_ACCESS_KEY_ID} and {S3_SECRET_ACCESS_KEY}"
         ) from None
     except (exceptions.InvalidPathError, ValueError) as error:
-        raise PlanError(_INVALID, f"{url} is not a valid address: {_first_line(error)}") from None
+        raise PlanError(_INVALID, f"{url} is not a valid address: {_get_first_line(error)}") from None
     except exceptions.BaseError as error:
-        raise TemporaryError(f"cannot read {url}: {_first_line(error)}") from None
+        raise TemporaryError(f"cannot read {url}: {_get_first_line(error)}") from None
 
 
-def _first_line(error: Exception) -> str:
+def _get_first_line(error: Exception) -> str:
     return str(error).partition("\n")[0][:500]
 
 
-def _s3_store(bucket: str) -> S3Store:
+def _open_s3_store(bucket: str) -> S3Store:
     """Opens an S3 bucket with the endpoint and credentials that are configured for downloading revisions.
 
     The library obstore reads missing settings from the environment variables `AWS_*`. Those variables are for the
@@ -292,7 +292,7 @@ async def _from_github(location: _GitHubLocation, token: str) -> AsyncGenerator[
 
 def check_token(data_dir: Path, name: str, token: str) -> None:
     """Raises UsageError if a GitHub access token or its name is invalid."""
-    _token_path(data_dir, name)
+    _get_token_path(data_dir, name)
     if not _TOKEN.fullmatch(token.strip()):
         raise UsageError("the token is not valid; expected one line of at most 1024 characters without spaces")
 
@@ -303,36 +303,38 @@ def store_token(data_dir: Path, name: str, token: str) -> None:
     Raises UsageError if the name or the token is invalid.
     """
     check_token(data_dir, name, token)
-    path = _token_path(data_dir, name)
+    path = _get_token_path(data_dir, name)
     private_files.make_directory(path.parent.parent)
     private_files.make_directory(path.parent)
     private_files.replace(path, token.strip().encode(), wipe=True)
 
 
-def token_names(data_dir: Path) -> list[str]:
+def list_token_names(data_dir: Path) -> list[str]:
     """Returns the names of the stored tokens, sorted and in lower case."""
-    return sorted(path.stem.replace("+", "/") for path in _token_directory(data_dir).glob("[!.]*.token"))
+    return sorted(path.stem.replace("+", "/") for path in _get_token_directory(data_dir).glob("[!.]*.token"))
 
 
 def delete_token(data_dir: Path, name: str) -> None:
     """Deletes the stored GitHub token `name`. Raises UsageError if there is none."""
     try:
-        _token_path(data_dir, name).unlink()
+        _get_token_path(data_dir, name).unlink()
     except FileNotFoundError:
-        raise UsageError(f"there is no token {name!r}; found {', '.join(token_names(data_dir)) or 'none'}") from None
+        raise UsageError(
+            f"there is no token {name!r}; found {', '.join(list_token_names(data_dir)) or 'none'}"
+        ) from None
 
 
 def _find_token(data_dir: Path, repository: str) -> str:
     """Returns the stored GitHub token for `repository`, or else for its owner; empty if there is neither."""
-    paths = (_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
+    paths = (_get_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
     return next((path.read_text() for path in paths if path.exists()), "")
 
 
-def _token_directory(data_dir: Path) -> Path:
+def _get_token_directory(data_dir: Path) -> Path:
     return data_dir / "deploy" / "github-tokens"
 
 
-def _token_path(data_dir: Path, name: str) -> Path:
+def _get_token_path(data_dir: Path, name: str) -> Path:
     if not _TOKEN_NAME.fullmatch(name):
         raise UsageError(f"the token's name is {name[:120]!r}; expected OWNER or OWNER/REPOSITORY, as on GitHub")
-    return _token_directory(data_dir) / f"{name.lower().replace('/', '+')}.token"
+    return _get_token_directory(data_dir) / f"{name.lower().replace('/', '+')}.token"

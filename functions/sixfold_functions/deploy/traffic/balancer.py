@@ -20,7 +20,7 @@ def check_request(name: str) -> TrafficChangeRequested:
     return TrafficChangeRequested(balancer=name, instance="", action="check")
 
 
-def requests_after(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog) -> list[TrafficChangeRequested]:
+def build_requests_after(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog) -> list[TrafficChangeRequested]:
     """Returns the requests to send to load balancers after the deployment catalog has changed.
 
     If an instance was deleted, each load balancer is asked to remove it. If a load balancer was changed, a check of
@@ -56,7 +56,7 @@ async def withdraw(process: Process, instances: Sequence[str]) -> None:
             except haproxy.HAProxyError:
                 return  # an HAProxy that does not run has no open requests
             statuses = [live[instance] for instance in instances if instance in live]
-            old = statuses and haproxy.old_processes(balancer.socket_address(process.data_dir), pid)
+            old = statuses and haproxy.list_old_processes(balancer.get_socket_address(process.data_dir), pid)
             if not old and all(status.drained for status in statuses):
                 return
             await process.clock.sleep(_POLL_S)

@@ -108,7 +108,7 @@ async def send_command(socket: str, command: str) -> str:
 async def _connect(socket: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     if tcp := TCP_SOCKET.fullmatch(socket):
         return await asyncio.open_connection(tcp[1], int(tcp[2]))
-    with platform.socket_address(Path(socket)) as address:
+    with platform.open_socket_address(Path(socket)) as address:
         return await asyncio.open_unix_connection(address)
 
 
@@ -138,7 +138,7 @@ def _parse_status(row: dict[str, str]) -> Status:
     )
 
 
-def old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> list[int] | None:
+def list_old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> list[int] | None:
     """Returns the pids of old HAProxy processes that are still finishing requests after a reload.
 
     It checks the pids in `earlier`, and those in the option `-sf` of the process `pid`. Returns None if HAProxy does

@@ -22,7 +22,7 @@ from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.entries import normalize_ip_address
 from sixfold_functions.deploy.traffic import haproxy, servers
 from sixfold_functions.deploy.traffic.servers import Observation, Pool
-from sixfold_functions.deploy.traffic.settings import Balancer, endpoint
+from sixfold_functions.deploy.traffic.settings import Balancer, format_endpoint
 
 BUSY_INTERVAL_S, IDLE_INTERVAL_S = 0.1, 1.0
 """Time between two checks while a change is in progress, and otherwise."""
@@ -48,7 +48,7 @@ async def check(
                 await asyncio.to_thread(_configure, balancer, after, ctx)
             if observation.live is None:
                 return after, reports, not after.servers
-            commands = servers.commands(after, balancer.backend, observation.live)
+            commands = servers.plan_commands(after, balancer.backend, observation.live)
             rejection = await _send(balancer, commands, ctx)
             if rejection and rejection != pool.rejection:
                 ctx.log.warning("HAProxy rejected a command", action="deploy.traffic.rejected", rejection=rejection)
@@ -69,7 +69,7 @@ async def _observe_instances(
 
     async def observe(name: str, change: servers.Change) -> None:
         address = normalize_ip_address(deploy_catalog.address(name))
-        addresses[name] = address and endpoint(address, balancer.instance_port)
+        addresses[name] = address and format_endpoint(address, balancer.instance_port)
         if address and change.request.action == "allow" and not change.switched:
             async with semaphore:
                 failure = await _probe(address, balancer)
@@ -111,7 +111,7 @@ async def _observe_haproxy(
         return pool, observation._replace(problem=str(error))
     if pool.pids and pid != pool.pids[0]:
         pool = replace(pool, reloaded_ms=observation.now_ms)
-    old = haproxy.old_processes(balancer.socket_address(ctx.data_dir), pid, pool.pids)
+    old = haproxy.list_old_processes(balancer.get_socket_address(ctx.data_dir), pid, pool.pids)
     # A process on another machine cannot be observed, so it is assumed to run until the drain limit.
     running = observation.now_ms < pool.reloaded_ms + balancer.drain_s * 1000 if old is None else bool(old)
     return replace(pool, pids=(pid, *(old or ()))), observation._replace(live=live, old_process=running)
@@ -133,7 +133,7 @@ async def _send(balancer: Balancer, commands: list[str], ctx: Context) -> str:
     rejection = ""
     for command in commands:
         try:
-            response = await haproxy.send_command(balancer.socket_address(ctx.data_dir), command)
+            response = await haproxy.send_command(balancer.get_socket_address(ctx.data_dir), command)
         except haproxy.HAProxyError as error:
             return str(error)
         if not rejection and servers.is_rejection(command, response):

@@ -1,7 +1,7 @@
 """Decides which servers of a load balancer get traffic, and which commands put HAProxy into that state.
 
 The functions are pure. `request` records a change. `advance` takes the next step of every change, based on the state of
-HAProxy and on health checks. `commands` compares the wanted state with HAProxy's, so it also restores the servers after
+HAProxy and on health checks. `plan_commands` compares the wanted state with HAProxy's, so it also restores the servers after
 a restart or a reload.
 
 | change | first stage ends when | then the server is | second stage ends when |
@@ -268,7 +268,7 @@ def _drain(name: str, server: Server, change: Change, observation: Observation, 
     return _Next(ended, model.SUCCEEDED, f"continues after the drain limit of {observation.drain_s:g} s; {remainder}")
 
 
-def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
+def plan_commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
     """Returns the commands that bring HAProxy's servers from their current state `live` closer to the state in `pool`.
 
     The list is empty if nothing can be changed now. Commands that disable a server come last, so that other servers
@@ -277,12 +277,12 @@ def commands(pool: Pool, backend: str, live: Mapping[str, Status]) -> list[str]:
     pending = [
         command
         for name, server in pool.servers.items()
-        for command in _commands(f"{backend}/{name}", server, live.get(name))
+        for command in _plan_server_commands(f"{backend}/{name}", server, live.get(name))
     ]
     return sorted(pending, key=lambda command: command.endswith("state maint"))
 
 
-def _commands(path: str, server: Server, live: Status | None) -> list[str]:
+def _plan_server_commands(path: str, server: Server, live: Status | None) -> list[str]:
     # A server that was added at run time is in maintenance, and its check does not run.
     enable = [f"enable health {path}", f"set server {path} state ready"]
     if live is None:

@@ -35,12 +35,12 @@ _POLL_S = 0.02
 _BACKLOG = 4096
 
 
-async def current(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
+async def list_processes(bus: Bus, registry: TypeRegistry) -> list[dict[str, str]]:
     """Lists the `deploy.balancer` processes that must run, one for each HAProxy that Sixfold manages.
 
     Each item has the command-line options of one process.
     """
-    deploy_catalog = await catalog.snapshot(bus, registry)
+    deploy_catalog = await catalog.read_snapshot(bus, registry)
     return [{"name": name} for name, balancer in deploy_catalog.balancers.items() if not balancer.socket]
 
 
@@ -115,7 +115,7 @@ async def _start(
             env={**programs.environment, haproxy.LISTEN_VARIABLE: str(listener.fileno())},
             pass_fds=[listener.fileno()],
             start_new_session=True,
-            preexec_fn=platform.parent_death_hook(signal.SIGKILL),  # it must not outlive the service
+            preexec_fn=platform.build_parent_death_hook(signal.SIGKILL),  # it must not outlive the service
         )
         children.append(child)
         deadline_s = process.clock.monotonic() + START_TIMEOUT_S

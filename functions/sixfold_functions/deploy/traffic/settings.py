@@ -57,13 +57,13 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     @property
     def url(self) -> str:
         """The URL of the HAProxy that Sixfold runs; empty if the user runs their own HAProxy."""
-        return "" if self.socket else f"http://{endpoint(self.host, self.port)}"
+        return "" if self.socket else f"http://{format_endpoint(self.host, self.port)}"
 
     def directory(self, data_dir: Path) -> Path:
         """Returns the directory of Sixfold's HAProxy."""
         return data_dir.absolute() / "deploy" / "balancers" / self.name
 
-    def socket_address(self, data_dir: Path) -> str:
+    def get_socket_address(self, data_dir: Path) -> str:
         """Returns the address of the socket on which this balancer's HAProxy accepts commands (its runtime API)."""
         return self.socket or str(self.directory(data_dir) / haproxy.SOCKET)
 
@@ -78,9 +78,9 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     async def read(self, data_dir: Path) -> haproxy.BackendState:
         """Asks HAProxy for the servers of this load balancer, and returns them. Raises HAProxyError."""
-        return await haproxy.read(self.socket_address(data_dir), self.backend)
+        return await haproxy.read(self.get_socket_address(data_dir), self.backend)
 
 
-def endpoint(address: str, port: int) -> str:
+def format_endpoint(address: str, port: int) -> str:
     """Returns `IP:PORT` as HAProxy writes it."""
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"

@@ -319,7 +319,7 @@ async def _delete_template(request: CodeCommitRequest) -> Result:
 def _paginate_names(request: CodeCommitRequest, member: str, names: list[str]) -> Result:
     size = parse_page_size(request)
     try:
-        return request.page(member, ((name, name) for name in names), size=size)
+        return request.build_page(member, ((name, name) for name in names), size=size)
     except AwsError as error:
         raise AwsError(
             error.code, f"Error parsing next token: {request.parameters['nextToken'][:ECHO_CHARS_MAX]}"
@@ -353,13 +353,13 @@ async def _list_repositories(request: CodeCommitRequest) -> Result:
 
 
 async def _list_associated(request: CodeCommitRequest) -> Result:
-    templates = request.catalog.templates((await request.require_repository()).id)
+    templates = request.catalog.list_templates((await request.require_repository()).id)
     return _paginate_names(request, "approvalRuleTemplateNames", [template.name for template in templates])
 
 
 def _build_association_change(request: CodeCommitRequest, repository: Repository, template: RuleTemplate) -> Change:
     """Returns the catalog change that associates an approval rule template with a repository, or disassociates it."""
-    ids = {associated.id for associated in request.catalog.templates(repository.id)}
+    ids = {associated.id for associated in request.catalog.list_templates(repository.id)}
     if "Disassociate" in request.call.operation:
         ids.discard(template.id)
     else:

@@ -20,7 +20,7 @@ from sixfold_functions.git.api.request import (
 
 def require_tip(repository: Repository, ref: str) -> str:
     """Returns the commit of a branch. Raises AwsError if there is no such branch."""
-    tip = repository.tip(ref)
+    tip = repository.read_tip(ref)
     if not tip:
         raise AwsError("BranchDoesNotExistException", "The specified branch does not exist")
     return tip
@@ -28,7 +28,7 @@ def require_tip(repository: Repository, ref: str) -> str:
 
 async def list_names(request: CodeCommitRequest, repository: Repository) -> list[str]:
     """Returns the short names of all branches."""
-    refs = await asyncio.to_thread(request.repositories.refs, repository.name)
+    refs = await asyncio.to_thread(request.repositories.list_refs, repository.name)
     return [ref.removeprefix(HEADS) for ref in refs if ref.startswith(HEADS)]
 
 
@@ -58,7 +58,7 @@ async def _get(request: CodeCommitRequest) -> Result:
 
 
 async def _list(request: CodeCommitRequest) -> Result:
-    return request.page(
+    return request.build_page(
         "branches", ((name, name) for name in await list_names(request, await request.require_repository()))
     )
 
@@ -66,10 +66,10 @@ async def _list(request: CodeCommitRequest) -> Result:
 async def _delete(request: CodeCommitRequest) -> Result:
     ref = parse_branch_ref(request.parameters["branchName"])
     repository = await request.require_repository(ref=ref)
-    tip = repository.tip(ref)
+    tip = repository.read_tip(ref)
     if not tip:  # as at AWS, so that the call can be repeated
         return {"deletedBranch": {}}
-    if ref == HEADS + request.repositories.default_branch(repository.name):
+    if ref == HEADS + request.repositories.read_default_branch(repository.name):
         raise AwsError("DefaultBranchCannotBeDeletedException", f"The current default branch {ref} cannot be deleted")
     conflict_error = AwsError(
         "ConcurrentReferenceUpdateException", f"{ref} has just changed; look at it, then try again"
@@ -83,7 +83,7 @@ async def _set_default(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository(ref=ref)
     require_tip(repository, ref)
     require_writable(repository)
-    if (old := HEADS + request.repositories.default_branch(repository.name)) != ref:
+    if (old := HEADS + request.repositories.read_default_branch(repository.name)) != ref:
         await request.authorize_unprotecting(
             repository, old
         )  # clones and `sixfold pipeline run` take the default branch

@@ -210,7 +210,7 @@ async def _list(request: CodeCommitRequest) -> Result:
 
     threads = ((f"{comments[0].position:06}", format_thread(comments)) for comments in comments_by_thread.values())
     member = "commentsForPullRequestData" if "pullRequestId" in parameters else "commentsForComparedCommitData"
-    return request.page(member, threads, size=parse_page_size(request, 100, 500))
+    return request.build_page(member, threads, size=parse_page_size(request, 100, 500))
 
 
 async def _find(request: CodeCommitRequest, member: str = "commentId") -> tuple[Repository, Comment]:
@@ -300,7 +300,7 @@ async def _get_reactions(request: CodeCommitRequest) -> Result:
         if user_arn in (None, arn):
             users[code].append(arn)
     reactions = ((code, {"reaction": _format_reaction(code), "reactionUsers": arns}) for code, arns in users.items())
-    return request.page("reactionsForComment", reactions, size=parse_page_size(request))
+    return request.build_page("reactionsForComment", reactions, size=parse_page_size(request))
 
 
 OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {

@@ -36,10 +36,10 @@ _DIRECTORY_LISTS = {DIRECTORY: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE
 def _make_read_operation(read: Callable[[CodeCommitRequest, ObjectDatabase], Result]) -> Handler:
     """Turns `read` into an API operation that checks the caller's permission, then runs `read` in a thread."""
 
-    async def operation(request: CodeCommitRequest) -> Result:
+    async def run_operation(request: CodeCommitRequest) -> Result:
         return await request.with_objects(await request.require_repository(), lambda objects: read(request, objects))
 
-    return operation
+    return run_operation
 
 
 # Commits.
@@ -125,7 +125,7 @@ def _list_file_history(request: CodeCommitRequest, objects: ObjectDatabase) -> R
 
 
 def _read_blob(objects: ObjectDatabase, text: str) -> bytes:
-    content = objects.blob(parse_object_id(text, "InvalidBlobIdException"), FILE_BYTES_MAX)
+    content = objects.read_blob(parse_object_id(text, "InvalidBlobIdException"), FILE_BYTES_MAX)
     if content is None:
         raise AwsError(
             "BlobIdDoesNotExistException", f"AWS CodeCommit could not find the blob {text} in the repository."
@@ -159,7 +159,7 @@ def _get_directory(request: CodeCommitRequest, objects: ObjectDatabase) -> Resul
     if directory is None or directory.mode != DIRECTORY:
         raise AwsError("FolderDoesNotExistException", f"Could not find path {path}")
     lists: dict[str, list[Result]] = {member: [] for member in ("files", *_DIRECTORY_LISTS.values())}
-    for raw_name, entry in objects.tree(directory.oid).items():
+    for raw_name, entry in objects.read_tree(directory.oid).items():
         name = raw_name.encode(errors="surrogateescape").decode(errors="replace")
         ids = dict.fromkeys(("blobId", "treeId", "commitId"), entry.oid)  # the API model keeps only one
         paths = {"absolutePath": f"{path}/{name}".removeprefix("/"), "relativePath": name}
@@ -187,7 +187,7 @@ def _get_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Res
     old, new = (entry if entry and entry.mode != DIRECTORY else None for entry in (before, after))
     if old != new:
         changes.append(object_database.FileChange("", old, new))
-    page = request.page("changes", ((change.path, change) for change in changes), size=size, cursor="NextToken")
+    page = request.build_page("changes", ((change.path, change) for change in changes), size=size, cursor="NextToken")
     differences = [
         {
             "beforeBlob": _format_blob(change.before, before_path, change.path),
@@ -215,7 +215,7 @@ def _get_blob_differences(request: CodeCommitRequest, objects: ObjectDatabase) -
     options = [f"--unified={context}", *(["--ignore-all-space"] if parameters.get("ignoreWhitespace") else [])]
     hunks = [] if is_binary else object_database.diff_lines(objects, before, after, *options)
     numbered = ((f"{index:09}", hunk) for index, hunk in enumerate(hunks))
-    page = request.page("hunks", numbered, size=size, cursor="NextToken")
+    page = request.build_page("hunks", numbered, size=size, cursor="NextToken")
     sizes = {"beforeBlobSize": len(before), "afterBlobSize": len(after)}
     return {**page, "hunks": [_format_hunk(hunk) for hunk in page["hunks"]], "isBinary": is_binary, **sizes}
 

@@ -33,7 +33,7 @@ _PATH_CONFLICT_CODES = {
 
 
 def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
-    async def operation(request: CodeCommitRequest) -> Result:
+    async def run_operation(request: CodeCommitRequest) -> Result:
         ref = parse_branch_ref(request.parameters["branchName"])
         repository = await request.require_repository(ref=ref)
         authorship, parent = (
@@ -41,7 +41,7 @@ def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
             request.parameters.get("parentCommitId", ""),
         )
         parent = parent and parse_object_id(parent, "InvalidParentCommitIdException")
-        is_first = not repository.tip(ref) and not await branches.list_names(request, repository)
+        is_first = not repository.read_tip(ref) and not await branches.list_names(request, repository)
         tip = "" if is_first else branches.require_tip(repository, ref)
         if tip and not parent:
             raise AwsError(
@@ -71,7 +71,7 @@ def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
         await request.move(repository, ref, tip, response["commitId"], conflict_error=_outdated_parent_error())
         return response
 
-    return operation
+    return run_operation
 
 
 def _outdated_parent_error() -> AwsError:

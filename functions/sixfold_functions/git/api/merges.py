@@ -121,7 +121,7 @@ def _resolve(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge)
     if len(set(paths)) < len(paths):
         raise AwsError("MultipleConflictResolutionEntriesException", "A file has several entries; give one for each")
     for path, _ in deleted:
-        if not any(result.sides_at(path).sides.values()):
+        if not any(result.get_sides_at(path).sides.values()):
             raise AwsError("InvalidConflictResolutionException", f"No side of the merge has {path} to delete")
         result.resolve(path, None, keep_directory=keep_directory)
     for path, replacement in replaced:
@@ -153,7 +153,7 @@ def _build_replacement(
         return TreeEntry(mode or default_mode, commits.add_blob(objects, replacement["content"]))
     if "content" in replacement:
         raise AwsError("InvalidReplacementContentException", f"{kind} for {path} takes no content; use USE_NEW_CONTENT")
-    entry = (result.conflicts.get(path) or result.sides_at(path)).sides[kind.removeprefix("KEEP_").lower()]
+    entry = (result.conflicts.get(path) or result.get_sides_at(path)).sides[kind.removeprefix("KEEP_").lower()]
     return TreeEntry(mode, entry.oid) if entry and mode and entry.mode in commits.MODE_NAMES else entry
 
 
@@ -167,7 +167,7 @@ def _format_message(request: CodeCommitRequest) -> str:
 
 
 def _make_merge_operation(option: str) -> Handler:
-    async def operation(request: CodeCommitRequest) -> Result:
+    async def run_operation(request: CodeCommitRequest) -> Result:
         destination, source = _get_specifiers(request)
         target = request.parameters.get("targetBranch", destination)
         ref = HEADS + target.removeprefix(HEADS)
@@ -180,7 +180,7 @@ def _make_merge_operation(option: str) -> Handler:
         await request.move(repository, ref, tip, merged.commit)
         return {"commitId": merged.commit, "treeId": merged.tree}
 
-    return operation
+    return run_operation
 
 
 def _require_target_tip(repository: Repository, target: str, *, is_named: bool) -> str:
@@ -191,9 +191,9 @@ def _require_target_tip(repository: Repository, target: str, *, is_named: bool) 
     if not is_named and OID.fullmatch(target):
         raise AwsError("BranchNameRequiredException", "The destination is a commit id; name a targetBranch")
     is_tag = target.startswith("refs/tags/")
-    if tip := "" if is_tag else repository.tip(parse_branch_ref(target)):
+    if tip := "" if is_tag else repository.read_tip(parse_branch_ref(target)):
         return tip
-    if is_tag or (not is_named and repository.tip(f"refs/tags/{target}")):
+    if is_tag or (not is_named and repository.read_tip(f"refs/tags/{target}")):
         raise AwsError(
             "BranchNameIsTagNameException",
             "The specified branch name is not valid. Branch names cannot be tag names. Provide a valid branch name, "
@@ -261,7 +261,7 @@ def _make_analysis_operation(describe: Callable[[CodeCommitRequest, ObjectDataba
     and the source.
     """
 
-    async def operation(request: CodeCommitRequest) -> Result:
+    async def run_operation(request: CodeCommitRequest) -> Result:
         def analyze(objects: ObjectDatabase) -> Result:
             result = _merge(request, objects, *_get_specifiers(request))
             if side := _ACCEPTED.get(_parse_merge_settings(request)[1]):
@@ -271,7 +271,7 @@ def _make_analysis_operation(describe: Callable[[CodeCommitRequest, ObjectDataba
 
         return await request.with_objects(await request.require_repository(), analyze)
 
-    return operation
+    return run_operation
 
 
 def _list_possible_options(result: Merge) -> list[str]:
@@ -285,7 +285,7 @@ def _get_options(_request: CodeCommitRequest, _objects: ObjectDatabase, result: 
 
 def _paginate_conflicts(request: CodeCommitRequest, conflicts: Mapping[str, Conflict]) -> Result:
     size = request.parse_page_size("maxConflictFiles", CONFLICT_FILES_MAX, "InvalidMaxConflictFilesException")
-    return request.page("conflicts", conflicts.items(), size=size)
+    return request.build_page("conflicts", conflicts.items(), size=size)
 
 
 def _get_conflicts(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge) -> Result:
@@ -302,7 +302,7 @@ def _get_conflicts(request: CodeCommitRequest, objects: ObjectDatabase, result: 
 
 
 def _require_file(result: Merge, path: str) -> Conflict:
-    conflict = result.conflicts.get(path) or result.sides_at(path)
+    conflict = result.conflicts.get(path) or result.get_sides_at(path)
     if not any(conflict.sides.values()):
         raise AwsError("FileDoesNotExistException", f"Could not find path {path[:ECHO_CHARS_MAX]}")
     return conflict
@@ -312,7 +312,7 @@ def _describe(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge
     size = request.parse_page_size("maxMergeHunks", HUNKS_MAX, "InvalidMaxMergeHunksException")
     file = _require_file(result, parse_path(request.parameters["filePath"]))
     hunks = result.compute_hunks(file)
-    page = request.page("hunks", ((f"{index:09}", hunk) for index, hunk in enumerate(hunks)), size=size)
+    page = request.build_page("hunks", ((f"{index:09}", hunk) for index, hunk in enumerate(hunks)), size=size)
     merge_hunks = [_format_hunk(hunk) for hunk in page["hunks"]]
     return {
         **page,
@@ -356,7 +356,7 @@ def _format_hunk(hunk: MergeHunk) -> Result:
 def _build_conflict_metadata(objects: ObjectDatabase, result: Merge, file: Conflict, hunks: list[MergeHunk]) -> Result:
     present = {side: entry for side, entry in file.sides.items() if entry}
     blobs = {side: entry for side, entry in present.items() if entry.mode in commits.MODE_NAMES}
-    contents = {side: objects.blob(entry.oid, merge.TEXT_BYTES_MAX) or b"" for side, entry in blobs.items()}
+    contents = {side: objects.read_blob(entry.oid, merge.TEXT_BYTES_MAX) or b"" for side, entry in blobs.items()}
     types = {side: _OBJECT_TYPES.get(entry.mode, "FILE") for side, entry in present.items()}
     is_conflict, source, destination = file.path in result.conflicts, file.source, file.destination
     is_type_conflict = bool(source and destination) and types["source"] != types["destination"]

@@ -44,7 +44,7 @@ async def _get_tags(view: View, name: str) -> dict[str, str]:
         repository_id = client.open_repositories(view.process).get_id(name)
     except client.GitError:
         return {}
-    return dict((await catalog.STORE.read(view.process, age_s_max=iam.FRESH_S)).repository(repository_id).tags)
+    return dict((await catalog.STORE.read(view.process, age_s_max=iam.FRESH_S)).get_repository(repository_id).tags)
 
 
 async def _is_allowed(view: View, operation: str, name: str, ref: str = "") -> bool:
@@ -312,7 +312,7 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
     offer = functools.partial(view.action, about=pull["revisionId"])
     actions, caller_arn = (
         [],
-        iam.session_arn(iam.get_caller_session(view.build_call("codecommit", "GetPullRequest"), 0)),
+        iam.format_session_arn(iam.get_caller_session(view.build_call("codecommit", "GetPullRequest"), 0)),
     )
     if caller_arn != pull["authorArn"] and await _is_allowed(view, "UpdatePullRequestApprovalState", name):
         label, state = ("Revoke approval", "REVOKE") if caller_arn in approvers else ("Approve", "APPROVE")
@@ -328,12 +328,12 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
             run = functools.partial(merge, operation)
             actions.append(offer(label, run, confirm=question, tone="good" if label == "Merge" else ""))
 
-    async def comment(text: str) -> None:
+    async def post_comment(text: str) -> None:
         commits = {"beforeCommitId": target["destinationCommit"], "afterCommitId": source}
         await call("PostCommentForPullRequest", repositoryName=name, content=text, **commits)
 
     if await _is_allowed(view, "PostCommentForPullRequest", name):
-        actions.append(offer("Comment", comment, confirm="Comment on this pull request", prompt="Text"))
+        actions.append(offer("Comment", post_comment, confirm="Comment on this pull request", prompt="Text"))
     if await _is_allowed(view, "UpdatePullRequestStatus", name):
         question = "Close this pull request without a merge? It cannot be opened again."
         close = functools.partial(call, "UpdatePullRequestStatus", pullRequestStatus="CLOSED")

@@ -56,7 +56,7 @@ def get_actor(request: CodeCommitRequest) -> Actor:
     """Returns the name and ARN of the user or role that made the request."""
     principal = request.call.principal
     assert principal is not None
-    return Actor(f"{principal.kind}:{principal.name}", iam.session_arn(request.session))
+    return Actor(f"{principal.kind}:{principal.name}", iam.format_session_arn(request.session))
 
 
 async def authorize_owner(
@@ -210,7 +210,7 @@ async def _create(request: CodeCommitRequest) -> Result:
     if duplicate is not None and duplicate.repository_id == repository.id:
         return _format_pull(duplicate.copy(repository.name))
     require_writable(repository)
-    default = request.repositories.default_branch(repository.name)
+    default = request.repositories.read_default_branch(repository.name)
     source_ref, source = _resolve_branch(repository, target["sourceReference"])
     destination_ref, destination = _resolve_branch(repository, target.get("destinationReference", default))
     if source_ref == destination_ref:
@@ -267,10 +267,10 @@ def _resolve_branch(repository: Repository, name: str) -> tuple[str, str]:
         raise AwsError("ReferenceNameRequiredException", "The reference is empty; expected the name of a branch")
     is_other = name.startswith("refs/") and not name.startswith(HEADS)
     ref = name if is_other else parse_branch_ref(name, "InvalidReferenceNameException")
-    if not is_other and (tip := repository.tip(ref)):
+    if not is_other and (tip := repository.read_tip(ref)):
         return ref, tip
     short_name = name[:ECHO_CHARS_MAX]
-    if is_other or repository.tip(f"refs/tags/{name}"):
+    if is_other or repository.read_tip(f"refs/tags/{name}"):
         raise AwsError(
             "ReferenceTypeNotSupportedException", f"{short_name} is no branch; a pull request is between branches"
         )
@@ -282,7 +282,7 @@ def _resolve_branch(repository: Repository, name: str) -> tuple[str, str]:
 def _apply_templates(catalog: Catalog, pull: PullRequest) -> None:
     """Adds approval rules to a pull request: one for each repository template that covers its destination branch."""
     service = Actor("", "codecommit.amazonaws.com")
-    for template in catalog.templates(pull.repository_id):
+    for template in catalog.list_templates(pull.repository_id):
         if approval_rules.applies(template.content, pull.destination_ref):
             rule = ApprovalRule(
                 id=str(uuid.uuid4()),
@@ -323,7 +323,7 @@ async def _list(request: CodeCommitRequest) -> Result:
         for entry in pull_requests.iter_for_repository(request.catalog, repository.id)
         if author in (None, entry.author.arn) and status in (None, "OPEN" if entry.is_open else "CLOSED")
     )
-    return request.page("pullRequestIds", newest_first, size=parse_page_size(request))
+    return request.build_page("pullRequestIds", newest_first, size=parse_page_size(request))
 
 
 async def _describe_events(request: CodeCommitRequest) -> Result:
@@ -334,7 +334,7 @@ async def _describe_events(request: CodeCommitRequest) -> Result:
         for event in pull_requests.list_events(request.catalog, pull)
         if actor in (None, event.actor_arn) and kind in (None, event.type)
     )
-    return request.page("pullRequestEvents", events, size=parse_page_size(request, 100, 100))
+    return request.build_page("pullRequestEvents", events, size=parse_page_size(request, 100, 100))
 
 
 # Changing and merging.
@@ -364,7 +364,7 @@ async def _update_status(request: CodeCommitRequest) -> Result:
 
 
 def _make_merge_operation(option: str) -> Handler:
-    async def operation(request: CodeCommitRequest) -> Result:
+    async def run_operation(request: CodeCommitRequest) -> Result:
         repository, pull = await load_current(request, is_merge=True)
         if pull.merged is None:  # a repeated call only returns the earlier merge
             await _require_mergeable(request, repository, pull)
@@ -381,7 +381,7 @@ def _make_merge_operation(option: str) -> Handler:
             await save(request, pull)
         return _format_pull(pull)
 
-    return operation
+    return run_operation
 
 
 async def _require_mergeable(request: CodeCommitRequest, repository: Repository, pull: PullRequest) -> None:

@@ -60,7 +60,7 @@ def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Resu
         "repositoryId": repository.id,
         "repositoryName": name,
         "repositoryDescription": repository.settings.description or None,
-        "defaultBranch": request.repositories.default_branch(name) if repository.tip("HEAD") else None,
+        "defaultBranch": request.repositories.read_default_branch(name) if repository.read_tip("HEAD") else None,
         "creationDate": created_s,
         "lastModifiedDate": changed_s,
         "cloneUrlHttp": f"{request.gateway_url}/v1/repos/{name}",
@@ -149,14 +149,14 @@ async def _list(request: CodeCommitRequest) -> Result:
 
     def build_entry(repository: Repository) -> tuple[str, Result]:
         key = f"{_read_dates(repository)[1] if by_date else 0:020.3f}{repository.name:100}"
-        # `page` sorts in ascending order. All keys have the same length, so inverted characters reverse the order.
+        # `build_page` sorts in ascending order. All keys have the same length, so inverted characters reverse the order.
         key = "".join(chr(0x9F - ord(character)) for character in key) if is_descending else key
         return key, {"repositoryName": repository.name, "repositoryId": repository.id}
 
     def list_entries() -> list[tuple[str, Result]]:
         return [build_entry(repository) for repository in map(request.find, request.repositories.names()) if repository]
 
-    return request.page("repositories", await asyncio.to_thread(list_entries))
+    return request.build_page("repositories", await asyncio.to_thread(list_entries))
 
 
 async def _update_description(request: CodeCommitRequest) -> Result:
@@ -195,7 +195,7 @@ async def _delete(request: CodeCommitRequest) -> Result:
     if repository is None:  # as at AWS, so that the call can be repeated
         return {}
     await request.repositories.delete(repository.name)
-    await catalog.STORE.write(request.process, *request.catalog.deletions(repository.id))
+    await catalog.STORE.write(request.process, *request.catalog.build_deletions(repository.id))
     return {"repositoryId": repository.id}
 
 
@@ -332,7 +332,7 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
     await request.record(details=_format_destinations(requested_triggers))
     bus, call, failures = request.process.require_bus(), request.call, {}
     for trigger in requested_triggers:
-        branch = next(iter(trigger.branches), request.repositories.default_branch(repository.name))
+        branch = next(iter(trigger.branches), request.repositories.read_default_branch(repository.name))
         push = GitPushed(
             repository=repository.name,
             ref=HEADS + branch.removeprefix(HEADS),

@@ -50,7 +50,7 @@ class Repository(NamedTuple):
     path: Path
     settings: RepositorySettings
 
-    def tip(self, ref: str) -> str:
+    def read_tip(self, ref: str) -> str:
         """Returns the object id of a ref such as `refs/heads/main`; empty if there is none. Reads from disk."""
         return object_database.read_ref(self.path, ref)
 
@@ -86,7 +86,9 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         """Returns a repository if it exists. Checks no permission."""
         try:
             repository_id = self.repositories.get_id(name)
-            return Repository(name, repository_id, self.repositories.path(name), self.catalog.repository(repository_id))
+            return Repository(
+                name, repository_id, self.repositories.path(name), self.catalog.get_repository(repository_id)
+            )
         except (client.RepositoryNotFoundError, client.RepositoryNameError):
             return None
 
@@ -191,7 +193,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
 
     # Lists.
 
-    def page(
+    def build_page(
         self,
         member: str,
         items: Iterable[tuple[str, T]],
@@ -201,7 +203,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         code: str = "InvalidContinuationTokenException",
     ) -> Result:
         """Returns one page of `items`, with CodeCommit's default page size and error code."""
-        return super().page(member, items, size=size, cursor=cursor, code=code)
+        return super().build_page(member, items, size=size, cursor=cursor, code=code)
 
     def parse_page_size(self, member: str, limit: int, code: str = "InvalidMaxResultsException") -> int:
         """Returns the page size that the request asks for in its parameter `member`; the default is `limit`.

@@ -33,11 +33,11 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the repository.")]
 
 
 def _open_repositories(ctx: typer.Context) -> GitRepositories:
-    return GitRepositories(base.settings(ctx).data_dir)
+    return GitRepositories(base.get_settings(ctx).data_dir)
 
 
 def _get_clone_url(data_dir: Path, name: str) -> str | None:
-    url = system_file.gateway_url(data_dir)
+    url = system_file.read_gateway_url(data_dir)
     return f"{url}/git/{name}" if url else None
 
 
@@ -85,12 +85,12 @@ def list_(ctx: typer.Context) -> Result:
 
     Example:  sixfold git list
     """
-    repositories, data_dir = _open_repositories(ctx), base.settings(ctx).data_dir
+    repositories, data_dir = _open_repositories(ctx), base.get_settings(ctx).data_dir
     rows: list[dict[str, Any]] = [
         {
             "name": name,
             "clone_url": _get_clone_url(data_dir, name),
-            "refs": _filter_public_refs(repositories.refs(name)),
+            "refs": _filter_public_refs(repositories.list_refs(name)),
         }
         for name in repositories.names()
     ]
@@ -151,7 +151,7 @@ async def clone_url(
 
     Example:  sixfold git clone-url web
     """
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     _open_repositories(ctx).path(name)  # raises an error if it does not exist
     url = _get_clone_url(data_dir, name)
     if ssh:
@@ -231,8 +231,8 @@ def setup(
 
     Example:  sixfold git setup . --remote web
     """
-    data_dir = base.settings(ctx).data_dir
-    url = system_file.gateway_url(data_dir)
+    data_dir = base.get_settings(ctx).data_dir
+    url = system_file.read_gateway_url(data_dir)
     if url is None:
         raise errors.UsageError(_describe_missing_gateway(data_dir))
     changes = _build_credential_config(
@@ -293,7 +293,7 @@ async def delete(
     Example:  sixfold git delete web --force
     """
     await _call_api(process, "GetRepository", repositoryName=name)  # DeleteRepository ignores a misspelled name
-    refs = GitRepositories(process.data_dir).refs(name)
+    refs = GitRepositories(process.data_dir).list_refs(name)
     if refs and not force:
         raise errors.UsageError(
             f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"
@@ -341,5 +341,5 @@ async def default_branch(
     if branch is not None:
         async with base.process(ctx, _EVENTS) as process:
             await _call_api(process, "UpdateDefaultBranch", repositoryName=name, defaultBranchName=branch)
-    current_branch = _open_repositories(ctx).default_branch(name)
+    current_branch = _open_repositories(ctx).read_default_branch(name)
     return Result({"name": name, "default_branch": current_branch}, current_branch)

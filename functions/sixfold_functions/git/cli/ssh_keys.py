@@ -79,7 +79,7 @@ async def remove(
 
 async def describe_ssh_server(ctx: typer.Context) -> dict[str, str]:
     """Returns the `url` and the public `host_key` of the SSH server. Raises SixfoldError if it does not run."""
-    async with await base.gateway_client(ctx) as http:
+    async with await base.open_gateway_client(ctx) as http:
         response = await http.get("/git-ssh")
     body: dict[str, str] = response.json()
     if response.status_code != 200:
@@ -88,7 +88,7 @@ async def describe_ssh_server(ctx: typer.Context) -> dict[str, str]:
 
 
 async def _call_iam(ctx: typer.Context, method: str, **parameters: str) -> dict[str, Any]:
-    return await gateway_client.call(base.settings(ctx).data_dir, "iam", method, **parameters)
+    return await gateway_client.call(base.get_settings(ctx).data_dir, "iam", method, **parameters)
 
 
 def _read_public_key(file: Path) -> str:

@@ -164,7 +164,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
         pull.new_events = []
         return pull
 
-    def event_key(self, number: int) -> str:
+    def build_event_key(self, number: int) -> str:
         """Returns the catalog key of the event with this number."""
         return f"{self.id}/{number % EVENTS_MAX}"
 
@@ -240,7 +240,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     def take_changes(self) -> list[Change]:
         """Returns the changes that store this pull request and its new events, and empties `new_events`."""
         events, self.new_events = self.new_events, []
-        event_changes = [PULL_REQUEST_EVENTS.put(self.event_key(event.number), event) for event in events]
+        event_changes = [PULL_REQUEST_EVENTS.put(self.build_event_key(event.number), event) for event in events]
         return [*event_changes, PULL_REQUESTS.put(self.id, self)]
 
     def evaluate_rules(self) -> dict[str, bool]:
@@ -324,7 +324,7 @@ TEMPLATE_ASSOCIATIONS = Kind("rule-templates-of", TemplateAssociation)
 PULL_REQUESTS = Kind("pull-request", PullRequest)
 """By the pull request's id."""
 PULL_REQUEST_EVENTS = Kind("pull-request-event", PullRequestEvent)
-"""By `PullRequest.event_key`."""
+"""By `PullRequest.build_event_key`."""
 COUNTERS = Kind("counter", Counter)
 """By the name of the kind whose entries are numbered."""
 COMMENTS = Kind("comment", Comment)

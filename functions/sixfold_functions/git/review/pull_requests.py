@@ -61,7 +61,7 @@ def list_events(catalog: Catalog, pull: PullRequest) -> list[PullRequestEvent]:
     """Returns the events of a pull request, oldest first."""
     stored_count = pull.events_count - len(pull.new_events)
     numbers = range(max(1, stored_count - entries.EVENTS_MAX + 1), stored_count + 1)
-    events = (catalog[PULL_REQUEST_EVENTS].get(pull.event_key(number)) for number in numbers)
+    events = (catalog[PULL_REQUEST_EVENTS].get(pull.build_event_key(number)) for number in numbers)
     return [*filter(None, events), *pull.new_events]
 
 
@@ -76,7 +76,9 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
     """
     if not pull.is_open:
         return
-    source, destination = (repositories.ref(pull.repository, ref) for ref in (pull.source_ref, pull.destination_ref))
+    source, destination = (
+        repositories.read_ref(pull.repository, ref) for ref in (pull.source_ref, pull.destination_ref)
+    )
     if (source, destination) == (pull.source_commit, pull.destination_commit):
         return
     if destination is None:
@@ -141,7 +143,7 @@ def find_last_pusher(repositories: client.GitRepositories, repository: str, ref:
                 tail = file.read().partition(b"\n")[2] if start else file.read()
                 for line in reversed(reflog.parse_log(tail)):
                     if line.new == commit:
-                        return Actor(line.who, _to_arn(line.who))
+                        return Actor(line.pusher, _to_arn(line.pusher))
     except OSError:
         pass
     return Actor("")
@@ -161,7 +163,9 @@ def _to_arn(principal: str) -> str:
 async def pin_commits(repositories: client.GitRepositories, repository: str, *commits: str | None) -> None:
     """Creates a hidden ref for each commit, so that the commit stays even if its branch is changed or deleted."""
     refs = {f"{protection.HIDDEN_REFS}keep/{commit}": commit for commit in commits if commit}
-    commands = "".join(f"update {ref} {oid}\n" for ref, oid in refs.items() if not repositories.ref(repository, ref))
+    commands = "".join(
+        f"update {ref} {oid}\n" for ref, oid in refs.items() if not repositories.read_ref(repository, ref)
+    )
     if commands:
         packing.remove_stale_ref_locks(repositories.path(repository), refs)
         options = ("-c", "core.logAllRefUpdates=false")

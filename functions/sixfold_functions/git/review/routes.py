@@ -71,7 +71,7 @@ class _ReviewCall:
         The permission is checked first, so that a caller without it cannot find out whether the repository exists.
         """
         try:
-            tags = (await catalog.STORE.read(self.process)).repository(self.repositories.get_id(self.name)).tags
+            tags = (await catalog.STORE.read(self.process)).get_repository(self.repositories.get_id(self.name)).tags
         except client.GitError:
             tags = {}
         await self.api.authorize(access.arn(self.name), action=action, tags=tags, context=context)
@@ -131,7 +131,7 @@ async def _post_status(call: _ReviewCall) -> Response:
     )
     await call.api.record(details={"commitId": commit, "context": new_status.context, "state": new_status.state})
     await Publisher(call.process.require_bus(), source=SOURCE, clock=call.process.clock).publish(event)
-    return _json_response(_format_status(event), 201)
+    return _build_json_response(_format_status(event), 201)
 
 
 async def _read_newest_statuses(call: _ReviewCall) -> tuple[str, list[CommitStatusPosted]]:
@@ -142,15 +142,15 @@ async def _read_newest_statuses(call: _ReviewCall) -> tuple[str, list[CommitStat
 
 
 async def _list_statuses(call: _ReviewCall) -> Response:
-    return _json_response([_format_status(status) for status in (await _read_newest_statuses(call))[1]])
+    return _build_json_response([_format_status(status) for status in (await _read_newest_statuses(call))[1]])
 
 
 async def _get_combined_status(call: _ReviewCall) -> Response:
     commit, commit_statuses = await _read_newest_statuses(call)
     documents = [_format_status(status) for status in commit_statuses]
-    return _json_response(
+    return _build_json_response(
         {
-            "state": statuses.combined_state(commit_statuses),
+            "state": statuses.combine_states(commit_statuses),
             "sha": commit,
             "total_count": len(documents),
             "statuses": documents,
@@ -176,7 +176,7 @@ def _format_status(status: CommitStatusPosted) -> dict[str, Any]:
 
 async def _list_protections(call: _ReviewCall) -> Response:
     repository_id = await call.authorize(access.PULL)
-    return _json_response(protection.list_for_repository(await catalog.STORE.read(call.process), repository_id))
+    return _build_json_response(protection.list_for_repository(await catalog.STORE.read(call.process), repository_id))
 
 
 async def _protect(call: _ReviewCall) -> Response:
@@ -187,7 +187,7 @@ async def _protect(call: _ReviewCall) -> Response:
     if new_protection.pattern.startswith("refs/tags/") and new_protection != Protection(pattern=new_protection.pattern):
         raise Problem(422, "nothing is merged into a tag, so it cannot require approvals or checks; leave them out")
     await _replace_protection(call, new_protection.pattern, new_protection)
-    return _json_response(new_protection)
+    return _build_json_response(new_protection)
 
 
 async def _unprotect(call: _ReviewCall) -> Response:
@@ -218,7 +218,7 @@ async def _replace_protection(call: _ReviewCall, pattern: str, new_protection: P
 
 async def _get_checks(call: _ReviewCall) -> Response:
     git_catalog, pull = await call.load_pull_request("codecommit:GetPullRequest")
-    return _json_response(await pull_requests.evaluate_requirements(call.process, git_catalog, pull))
+    return _build_json_response(await pull_requests.evaluate_requirements(call.process, git_catalog, pull))
 
 
 async def _get_diff(call: _ReviewCall) -> Response:
@@ -234,7 +234,7 @@ async def _get_diff(call: _ReviewCall) -> Response:
         raise Problem(422, f"the diff is larger than {DIFF_BYTES_MAX >> 20} MiB; {advice}") from None
 
 
-def _json_response(content: object, status: int = 200) -> Response:
+def _build_json_response(content: object, status: int = 200) -> Response:
     return Response(msgspec.json.encode(content), status, media_type="application/json")
 
 

@@ -43,7 +43,7 @@ class Statuses:
         while self._free_slots < 0:
             self._free_slots += len(self._commits.pop(next(iter(self._commits))))
 
-    def for_commit(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
+    def get_for_commit(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
         """Returns the statuses of a commit, by the name of their check."""
         return self._commits.get((repository, commit), {})
 
@@ -51,10 +51,10 @@ class Statuses:
 async def read(process: Process, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
     """Returns the current statuses of a commit, by the name of their check. Raises BusError."""
     statuses = await process.view(TOPIC.name, Statuses)
-    return statuses.for_commit(repository, commit)
+    return statuses.get_for_commit(repository, commit)
 
 
-def combined_state(statuses: Iterable[CommitStatusPosted]) -> str:
+def combine_states(statuses: Iterable[CommitStatusPosted]) -> str:
     """Returns one state for all statuses of a commit, by the rule of GitHub's "combined status"."""
     states = {status.state for status in statuses}
     if states & {"failure", "error"}:

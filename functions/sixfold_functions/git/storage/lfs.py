@@ -38,7 +38,7 @@ class LfsStore:
 
     async def size(self, repository: Path, oid: str) -> int | None:
         """Returns the size of an object in bytes; None if the repository does not have it."""
-        if OID.fullmatch(oid) and _marker_path(repository, oid).exists():
+        if OID.fullmatch(oid) and _get_marker_path(repository, oid).exists():
             with contextlib.suppress(content_store.ObjectNotFoundError):
                 return await self.objects.size(oid)
         return None
@@ -46,10 +46,10 @@ class LfsStore:
     async def put(self, repository: Path, oid: str, size_bytes: int, chunks: AsyncIterable[bytes]) -> None:
         """Adds an object to a repository, durably. Raises LfsObjectError and stores nothing if id or size are wrong."""
         await self.objects.put(_verify_chunks(oid, size_bytes, chunks))
-        await asyncio.to_thread(_create_marker, _marker_path(repository, oid))
+        await asyncio.to_thread(_create_marker, _get_marker_path(repository, oid))
 
 
-def _marker_path(repository: Path, oid: str) -> Path:
+def _get_marker_path(repository: Path, oid: str) -> Path:
     return repository / "sixfold" / "lfs" / oid
 
 

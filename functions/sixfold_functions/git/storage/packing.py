@@ -46,8 +46,8 @@ async def repack_if_needed(repository: Path, settings: GitSettings) -> None:
     # The lock excludes repacks by other gateways, and checkouts that copy the object files.
     async with directory_lock.try_lock(
         repository / "objects", exclusive=True, timeout_s=settings.wait_timeout_s
-    ) as locked:
-        if not locked or not await asyncio.to_thread(_needs_repack, repository, settings):
+    ) as is_locked:
+        if not is_locked or not await asyncio.to_thread(_needs_repack, repository, settings):
             return
         before_s = clocks.SystemClock().now() - 2 * settings.call_timeout_s
         await asyncio.to_thread(_remove_leftovers, repository, before_s)

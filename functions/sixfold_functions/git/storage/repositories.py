@@ -71,12 +71,12 @@ class GitRepositories:
 
     def path(self, name: str) -> Path:
         """Returns the directory of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""
-        path = self._path(name)
+        path = self._get_path(name)
         if not (path / "HEAD").is_file():
             raise _not_found_error(name)
         return path
 
-    def _path(self, name: str) -> Path:
+    def _get_path(self, name: str) -> Path:
         problem = reflog.check_name(name)
         if problem:
             raise RepositoryNameError(problem)
@@ -91,7 +91,7 @@ class GitRepositories:
 
         With `fast_forward_only`, the repository rejects pushes that delete a branch or rewrite its history.
         """
-        target = self._path(name)
+        target = self._get_path(name)
         exists_error = self._exists_error(name)
         if await asyncio.to_thread(target.exists):
             raise exists_error
@@ -157,7 +157,7 @@ class GitRepositories:
 
         Raises RepositoryExistsError or RepositoryBusyError.
         """
-        target = self._path(new)
+        target = self._get_path(new)
         async with self.lock_for_writing(old, exclusive=True) as path:
             if await asyncio.to_thread(target.exists):
                 raise self._exists_error(new)
@@ -181,7 +181,7 @@ class GitRepositories:
         for path in self.directory.glob(".deleted-*"):
             shutil.rmtree(path, ignore_errors=True)
 
-    def default_branch(self, name: str) -> str:
+    def read_default_branch(self, name: str) -> str:
         """Returns the short name of the branch that a clone checks out, even if that branch does not exist yet."""
         return (self.path(name) / "HEAD").read_text(errors="replace").strip().removeprefix(f"ref: {_HEADS}")
 
@@ -189,7 +189,7 @@ class GitRepositories:
         """Makes an existing branch the default branch, durably. Raises RevisionNotFoundError."""
         ref = _HEADS + branch.removeprefix(_HEADS)
         async with self.lock_for_writing(name) as path:
-            if self.ref(name, ref) is None:
+            if self.read_ref(name, ref) is None:
                 raise RevisionNotFoundError(
                     f"repository '{name}' has no branch {branch!r}; list its branches with `sixfold git list`"
                 )
@@ -198,17 +198,17 @@ class GitRepositories:
 
     async def adopt_default_branch(self, name: str) -> None:
         """If the default branch does not exist, chooses one that does: `main`, `master`, or the first by name."""
-        if self.ref(name, _HEADS + self.default_branch(name)) is None:
-            refs = await asyncio.to_thread(self.refs, name)
+        if self.read_ref(name, _HEADS + self.read_default_branch(name)) is None:
+            refs = await asyncio.to_thread(self.list_refs, name)
             branches = sorted(ref.removeprefix(_HEADS) for ref in refs if ref.startswith(_HEADS))
             if branches:
                 await self.set_default_branch(name, min(branches, key=lambda branch: branch not in ("main", "master")))
 
-    def ref(self, name: str, ref: str) -> str | None:
+    def read_ref(self, name: str, ref: str) -> str | None:
         """Returns the id that a ref such as `refs/heads/main` points to; None if there is no such ref."""
         return read_refs(self.path(name), [ref]).get(ref)
 
-    async def changed_paths(self, name: str, old: str, new: str) -> list[str] | None:
+    async def list_changed_paths(self, name: str, old: str, new: str) -> list[str] | None:
         """Returns the paths of the files that differ between two commits; None if there are too many.
 
         `old` and `new` are commit ids; an id of only zeros stands for a commit without files. A renamed file is listed
@@ -232,7 +232,7 @@ class GitRepositories:
         args = ("--no-replace-objects", f"--git-dir={path}", *arguments)
         return await git_bytes(*args, extra=environment, stdin=stdin, bytes_max=bytes_max)
 
-    def refs(self, name: str) -> dict[str, str]:
+    def list_refs(self, name: str) -> dict[str, str]:
         """Returns all refs except HEAD, with the ids that they point to."""
         with Repo(str(self.path(name))) as repo:
             refs = repo.get_refs().items()
@@ -246,7 +246,7 @@ class GitRepositories:
     def log(self, name: str, revision: str = "HEAD", *, entries_max: int = 50) -> list[CommitInfo]:
         """Returns the newest commits reachable from `revision`, newest first. Empty for an empty repository."""
         with self._open_reader(name) as objects:
-            if revision == "HEAD" and not self.refs(name):
+            if revision == "HEAD" and not self.list_refs(name):
                 return []
             commits = _walk_newest_first(objects, self._resolve_commit(objects, name, revision))
             return [_to_commit_info(commit) for commit in itertools.islice(commits, entries_max)]
@@ -325,7 +325,7 @@ class GitRepositories:
 
     def _list_own_urls(self) -> list[str]:
         """Returns the URLs of the gateway and of the SSH server, under each host name of this machine."""
-        gateway_url = system_file.gateway_url(self.directory.parent)
+        gateway_url = system_file.read_gateway_url(self.directory.parent)
         urls = [gateway_url] if gateway_url else []
         with contextlib.suppress(errors.UsageError):
             urls.append(f"ssh://127.0.0.1:{parse_ssh_address(os.environ)[1]}")

@@ -59,12 +59,12 @@ class Remote:
         listing = await self.run(f"--git-dir={os.devnull}", "ls-remote", *options, "--", self.url, *patterns)
         return [line.split("\t", 1) for line in listing.split("\n") if "\t" in line]
 
-    async def default_branch(self) -> str:
+    async def read_default_branch(self) -> str:
         """Returns the short name of the remote's default branch; empty without commits. Raises GitCommandError."""
         targets = (value for value, name in await self._ls_remote("--symref", patterns=["HEAD"]) if name == "HEAD")
         return next((target.removeprefix("ref: refs/heads/") for target in targets if target.startswith("ref: ")), "")
 
-    async def refs(self) -> dict[str, str]:
+    async def list_refs(self) -> dict[str, str]:
         """Returns the remote's branches and tags with their ids. Raises GitCommandError."""
         rows = await self._ls_remote("--heads", "--tags", "--refs")
         return {ref: value for value, ref in rows if ref.startswith(_PUBLIC) and is_ref_name(ref)}
@@ -86,14 +86,17 @@ class Mirror:
         the same arguments to complete the update.
         """
         process, repositories, name = self._process, self._repositories, self._name
-        if (await catalog.STORE.read(process)).repository(repositories.get_id(name)).archived:
+        if (await catalog.STORE.read(process)).get_repository(repositories.get_id(name)).archived:
             return
         event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
         async with (
             repositories.lock_for_writing(name) as path,
             FileLock(path / "sixfold" / "mirror").hold(process.clock),
         ):
-            remote_refs, local_refs = await self._remote.refs(), await asyncio.to_thread(repositories.refs, name)
+            remote_refs, local_refs = (
+                await self._remote.list_refs(),
+                await asyncio.to_thread(repositories.list_refs, name),
+            )
             selected_refs = {
                 ref
                 for ref in (remote_refs.keys() | local_refs.keys() if refs is None else refs)
@@ -122,7 +125,7 @@ class Mirror:
 
         Returns the remote's object id for each of `refs` that exists there.
         """
-        remote_refs = {ref: value for ref, value in (await self._remote.refs()).items() if ref in refs}
+        remote_refs = {ref: value for ref, value in (await self._remote.list_refs()).items() if ref in refs}
         async with self._repositories.lock_for_writing(self._name):
             await self._fetch([*remote_refs.values(), *commits])
         return remote_refs

@@ -96,7 +96,7 @@ class GitChild:
         await self.process.write(chunk)
         self._chunks_written += 1
 
-    async def output(self) -> AsyncIterator[bytes]:
+    async def stream_output(self) -> AsyncIterator[bytes]:
         """Yields the output until the process ends. Raises RequestError if it is idle for too long."""
         while True:
             chunks_written = self._chunks_written
@@ -190,7 +190,7 @@ class GitService:
         """
         await self._permissions.require(principal, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
-        if writes and (await catalog.STORE.read(self._process)).repository(self.repositories.get_id(name)).archived:
+        if writes and (await catalog.STORE.read(self._process)).get_repository(self.repositories.get_id(name)).archived:
             raise access.ForbiddenError(
                 f"repository '{name}' is archived and read-only; an operator can run: sixfold git unarchive {name}"
             )
@@ -211,7 +211,7 @@ class GitService:
             self._spawn(program, path, environment, "--stateless-rpc", "--advertise-refs") as child,
         ):
             child.process.close_input()
-            body = b"".join([chunk async for chunk in child.output()])
+            body = b"".join([chunk async for chunk in child.stream_output()])
             if await child.wait() != 0:
                 raise RequestError(500, f"git could not read repository '{name}'; see the gateway's log for the reason")
         if is_constant:
@@ -255,7 +255,7 @@ class GitService:
                 raise ClientDisconnectedError
 
             async with child.run_alongside(feed()) as feed_task:
-                async for chunk in child.output():
+                async for chunk in child.stream_output():
                     await exchange.write(chunk)
                 if feed_task.done():
                     await feed_task
@@ -299,7 +299,7 @@ class GitService:
         # `admit` has just read the catalog. Asking `protection` about every ref would read it again for each.
         git_catalog = await catalog.STORE.read(self._process, age_s_max=float("inf"))
         find_protection = functools.partial(protection.find_for_ref, git_catalog, self.repositories.get_id(name))
-        default = f"refs/heads/{self.repositories.default_branch(name)}"
+        default = f"refs/heads/{self.repositories.read_default_branch(name)}"
         reasons, may_force = {}, True
         for ref, change in commands.changes:
             is_protected = f"{ref}/".startswith(protection.HIDDEN_REFS) or find_protection(ref) is not None
@@ -358,7 +358,7 @@ class GitService:
                 self._spawn("git-receive-pack", path, environment, "--stateless-rpc") as child,
                 child.run_alongside(child.feed(rest, head)) as feed_task,
             ):
-                async for chunk in child.output():
+                async for chunk in child.stream_output():
                     if forwarded := report.feed(chunk):
                         await exchange.write(forwarded)
                 await child.wait()

@@ -49,12 +49,12 @@ class SmartHttp:
         # Fetches and pushes are streamed and have limits of their own (`settings.py`).
         streamed = functools.partial(Route, methods=("POST",), allow=access.KINDS, body_bytes_max=None)
         return [
-            Route(path=f"{prefix}/info/refs", endpoint=self.info_refs, allow=access.KINDS),
+            Route(path=f"{prefix}/info/refs", endpoint=self.advertise_refs, allow=access.KINDS),
             streamed(path=f"{prefix}/git-upload-pack", endpoint=self.upload_pack),
             streamed(path=f"{prefix}/git-receive-pack", endpoint=self.receive_pack),
         ]
 
-    async def info_refs(self, request: Request) -> Response:
+    async def advertise_refs(self, request: Request) -> Response:
         """`GET …/info/refs?service=…`: lists the refs and the server's features."""
         program = request.query_params.get("service", "")
         try:

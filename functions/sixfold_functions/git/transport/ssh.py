@@ -213,7 +213,7 @@ class _Connection(asyncssh.SSHServer):
         except BusError as error:
             log.warning("an SSH key cannot be checked", action="git.ssh", error=str(error))
             return False
-        key_id = iam.active_ssh_key_id(directory, base64.b64encode(key.public_data).decode())
+        key_id = iam.find_active_ssh_key_id(directory, base64.b64encode(key.public_data).decode())
         if key_id is None:
             return False
         self._offered_key_id = key_id
@@ -225,7 +225,7 @@ class _Connection(asyncssh.SSHServer):
 
 
 def _load_host_key(process: Process) -> asyncssh.SSHKey:
-    file = ssh_access.host_key_file(process.data_dir)
+    file = ssh_access.get_host_key_file(process.data_dir)
     if not file.exists():
         private_files.make_directory(file.parent)
         private_files.write_new(file, asyncssh.generate_private_key("ssh-ed25519").export_private_key())

@@ -27,11 +27,11 @@ _TOKEN = re.compile(r"(\d{1,12})\.[0-9a-f]{64}", re.ASCII)
 _LFS_PATH = re.compile(r"/git/([^/]+)\.git/info/lfs/.+")
 
 
-def ssh_directory(data_dir: Path) -> Path:
+def get_ssh_directory(data_dir: Path) -> Path:
     return data_dir / "git" / ".ssh"
 
 
-def host_key_file(data_dir: Path) -> Path:
+def get_host_key_file(data_dir: Path) -> Path:
     # Not in `git/`, which compose.yaml shares with the builds' container.
     return data_dir / credentials.DIRECTORY / "ssh" / "host_key"
 
@@ -39,12 +39,12 @@ def host_key_file(data_dir: Path) -> Path:
 def announce(data_dir: Path, *, url: str, host_key: str) -> None:
     """Writes the SSH server's URL and public host key to the data directory, where other gateways read them."""
     private_files.replace(
-        ssh_directory(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key})
+        get_ssh_directory(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key})
     )
 
 
 def read_announcement(data_dir: Path) -> dict[str, str]:
-    return msgspec.json.decode((ssh_directory(data_dir) / "server.json").read_bytes(), type=dict[str, str])
+    return msgspec.json.decode((get_ssh_directory(data_dir) / "server.json").read_bytes(), type=dict[str, str])
 
 
 async def read_iam_directory(process: Process) -> iam.Directory:
@@ -61,7 +61,7 @@ async def find_key_owner(process: Process, key_id: str) -> Principal | None:
 class LfsTokens:
     """Issues and verifies the tokens with which SSH users call the Git LFS API over HTTP.
 
-    A client sends its token as a password. The gateway verifies it by calling this class's method `principal`.
+    A client sends its token as a password. The gateway verifies it by calling this class's method `authenticate`.
     """
 
     def __init__(self, process: Process) -> None:
@@ -72,12 +72,12 @@ class LfsTokens:
         token = self._sign_token(key_id, repository, int(self._process.clock.now()) + TOKEN_TTL_S)
         return "Basic " + base64.b64encode(f"{_USER}{key_id}:{token}".encode()).decode()
 
-    async def principal(self, user: str, password: str, scope: Scope, _: Signer) -> Principal | None:
+    async def authenticate(self, user: str, password: str, scope: Scope, _: Signer) -> Principal | None:
         """Checks a Git LFS token, given as `password`. Returns the user to whom it was issued over SSH.
 
         Returns None if the token is invalid or has expired.
         """
-        if not user.startswith(_USER) or not host_key_file(self._process.data_dir).exists():
+        if not user.startswith(_USER) or not get_host_key_file(self._process.data_dir).exists():
             return None
         key_id, token, path_match = (
             user.removeprefix(_USER),
@@ -91,6 +91,6 @@ class LfsTokens:
         return await find_key_owner(self._process, key_id)
 
     def _sign_token(self, key_id: str, repository: str, expires_at_s: int) -> str:
-        secret = host_key_file(self._process.data_dir).read_bytes()
+        secret = get_host_key_file(self._process.data_dir).read_bytes()
         message = msgspec.json.encode(["sixfold lfs token", key_id, repository, expires_at_s])
         return f"{expires_at_s}.{hmac.digest(secret, message, 'sha256').hex()}"

@@ -44,7 +44,7 @@ class SshListener:
         self._gateway_url = gateway_url
         self._start_requested = asyncio.Event()
         self._start_lock = asyncio.Lock()
-        self._owner = FileLock(ssh_access.ssh_directory(process.data_dir) / "lock")
+        self._owner = FileLock(ssh_access.get_ssh_directory(process.data_dir) / "lock")
         self._server: SshServer | None = None
 
     async def run(self) -> None:
@@ -54,7 +54,7 @@ class SshListener:
         try:
             if iam.has_ssh_keys(directory_cache.directory):
                 self._start_requested.set()
-            elif ssh_access.host_key_file(self._process.data_dir).exists():
+            elif ssh_access.get_host_key_file(self._process.data_dir).exists():
                 await self._read_users(directory_cache)
             while await self._start_requested.wait():
                 self._start_requested.clear()
@@ -80,7 +80,7 @@ class SshListener:
     async def _read_users(self, directory_cache: iam.DirectoryView) -> None:
         while True:
             with contextlib.suppress(BusError):
-                await directory_cache.current()
+                await directory_cache.read_current()
                 return
             await self._process.clock.sleep(RETRY_DELAY_S)
 

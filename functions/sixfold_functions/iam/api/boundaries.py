@@ -19,18 +19,18 @@ from sixfold_functions.iam.directory import Role, User
 BOUNDARY_CONDITION_KEY = "iam:PermissionsBoundary"
 
 
-def requested_boundary(request: OperationRequest) -> str:
+def get_requested_boundary(request: OperationRequest) -> str:
     """Returns the policy ARN in the request's parameter `PermissionsBoundary`, or an empty string.
 
     Raises AwsError if there is no such policy.
     """
     arn = str(request.get("PermissionsBoundary") or "")
-    if arn and request.directory.managed_policy(arn) is None:
+    if arn and request.directory.find_managed_policy(arn) is None:
         raise AwsError("NoSuchEntity", f"Scope ARN: {arn} does not exist or is not attachable.")
     return arn
 
 
-def requested_boundary_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def build_requested_boundary_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the request's permissions boundary as the condition key `iam:PermissionsBoundary`, for policy checks.
 
     The result is empty if the request sets no boundary.
@@ -42,7 +42,7 @@ def requested_boundary_keys(request: OperationRequest) -> Mapping[str, tuple[str
     )
 
 
-def current_boundary_keys(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
+def build_current_boundary_keys(entity: Role | User | None) -> Mapping[str, tuple[str, ...]]:
     """Returns the condition key `iam:PermissionsBoundary` with the current boundary of a user or role, if any."""
     return {BOUNDARY_CONDITION_KEY: (entity.event.boundary,)} if entity is not None and entity.event.boundary else {}
 
@@ -60,7 +60,9 @@ def put_boundary_handler(
 
     `find` looks up the user or role.
     """
-    return lambda request: OperationResult(changes=[replace(find(request).event, boundary=requested_boundary(request))])
+    return lambda request: OperationResult(
+        changes=[replace(find(request).event, boundary=get_requested_boundary(request))]
+    )
 
 
 def delete_boundary_handler(

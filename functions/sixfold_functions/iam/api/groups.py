@@ -10,7 +10,7 @@ from sixfold_events.types.iam import GroupChanged
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import group_arn
+from sixfold_functions.iam.directory import format_group_arn
 
 GROUPS_MAX, GROUPS_OF_USER_MAX = 300, 10
 """AWS's quotas per account and per user."""
@@ -20,7 +20,7 @@ def resource(request: OperationRequest) -> str:
     """Returns the ARN of the group that the request names, for the permission check."""
     name = request.get("GroupName", "*")
     group = request.directory.groups.get(name)
-    return group.arn if group is not None else group_arn(name, request.get("Path", "/"))
+    return group.arn if group is not None else format_group_arn(name, request.get("Path", "/"))
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -32,7 +32,7 @@ def create(request: OperationRequest) -> OperationResult:
     event = GroupChanged(
         entry=f"group/{name}",
         name=name,
-        group_id=operation.unique_id("AGPA", request.entropy),
+        group_id=operation.generate_unique_id("AGPA", request.entropy),
         created_at_ms=request.now_ms,
         path=request.get("Path", "/"),
     )
@@ -72,13 +72,13 @@ def update(request: OperationRequest) -> OperationResult:
     return OperationResult(changes=[new] if name == old.name else [new, _mark_deleted(old)])
 
 
-def renamed_arns(request: OperationRequest) -> list[str]:
+def list_renamed_arns(request: OperationRequest) -> list[str]:
     """Returns the ARN that the group will have after UpdateGroup. The caller needs permission for this ARN as well."""
     old = request.directory.groups.get(request.parameters["GroupName"])
     return (
         []
         if old is None
-        else [group_arn(request.get("NewGroupName", old.name), request.get("NewPath", old.event.path))]
+        else [format_group_arn(request.get("NewGroupName", old.name), request.get("NewPath", old.event.path))]
     )
 
 
@@ -123,7 +123,7 @@ def _format_group(event: GroupChanged) -> dict[str, Any]:
         "Path": event.path,
         "GroupName": event.name,
         "GroupId": event.group_id,
-        "Arn": group_arn(event.name, event.path),
+        "Arn": format_group_arn(event.name, event.path),
         "CreateDate": operation.to_datetime(event.created_at_ms),
     }
 
@@ -131,9 +131,9 @@ def _format_group(event: GroupChanged) -> dict[str, Any]:
 OPERATIONS = {
     "CreateGroup": Operation(create, resource, changes=True),
     "GetGroup": Operation(get, resource),
-    "ListGroups": Operation(list_, lambda _: group_arn("*")),
-    "ListGroupsForUser": Operation(list_for_user, users.resource, context=users.tags),
-    "UpdateGroup": Operation(update, resource, changes=True, extra_resources=renamed_arns),
+    "ListGroups": Operation(list_, lambda _: format_group_arn("*")),
+    "ListGroupsForUser": Operation(list_for_user, users.resource, context=users.build_condition_keys),
+    "UpdateGroup": Operation(update, resource, changes=True, extra_resources=list_renamed_arns),
     "DeleteGroup": Operation(delete, resource, changes=True),
     "AddUserToGroup": Operation(add_user, resource, changes=True),
     "RemoveUserFromGroup": Operation(remove_user, resource, changes=True),

@@ -16,7 +16,7 @@ from sixfold_events.types.iam import InstanceProfileChanged
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.api import operation, roles
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import Role, profile_arn
+from sixfold_functions.iam.directory import Role, format_profile_arn
 
 PROFILES_MAX, ROLES_MAX = 1000, 1
 """AWS's quotas per account and per profile."""
@@ -28,7 +28,7 @@ def resource(request: OperationRequest) -> str:
     """Returns the ARN of the instance profile that the request names, for the permission check."""
     name = request.get("InstanceProfileName", "*")
     profile = request.directory.profiles.get(name)
-    return profile_arn(name, request.get("Path", "/") if profile is None else profile.path)
+    return format_profile_arn(name, request.get("Path", "/") if profile is None else profile.path)
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -40,7 +40,7 @@ def create(request: OperationRequest) -> OperationResult:
     event = InstanceProfileChanged(
         entry=f"instance-profile/{name}",
         name=name,
-        profile_id=operation.unique_id("AIPA", request.entropy),
+        profile_id=operation.generate_unique_id("AIPA", request.entropy),
         created_at_ms=request.now_ms,
         path=request.get("Path", "/"),
         tags=operation.add_request_tags(request, {}),
@@ -124,10 +124,10 @@ def _find(request: OperationRequest) -> InstanceProfileChanged:
 
 def _check_pass_role(request: OperationRequest, role: Role) -> None:
     """Raises AwsError (AccessDenied) if the caller may not pass the role to instances."""
-    context = {"iam:PassedToService": (PASSED_TO,), **roles.tags(request)}
+    context = {"iam:PassedToService": (PASSED_TO,), **roles.build_condition_keys(request)}
     now_s = request.now_ms / 1000
     if not authorization.permits(request.directory, request.session, "iam:PassRole", role.arn, context, now_s).allowed:
-        arn = authorization.session_arn(request.session)
+        arn = authorization.format_session_arn(request.session)
         raise AwsError(
             "AccessDenied", f"User: {arn} is not authorized to perform: iam:PassRole on resource: {role.arn}"
         )
@@ -140,27 +140,27 @@ def _format_profile(request: OperationRequest, event: InstanceProfileChanged, *,
         "Path": event.path,
         "InstanceProfileName": event.name,
         "InstanceProfileId": event.profile_id,
-        "Arn": profile_arn(event.name, event.path),
+        "Arn": format_profile_arn(event.name, event.path),
         "CreateDate": operation.to_datetime(event.created_at_ms),
         "Roles": [] if role is None else [roles.format_role(request, role, is_summary=True)],
     }
     return {**description, "Tags": operation.format_tags(event.tags)} if tags and event.tags else description
 
 
-def _tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def _build_tag_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     profile = request.directory.profiles.get(request.get("InstanceProfileName", ""))
     return {} if profile is None else {f"aws:ResourceTag/{name}": (text,) for name, text in profile.tags.items()}
 
 
 OPERATIONS = {
     "CreateInstanceProfile": Operation(create, resource, changes=True),
-    "GetInstanceProfile": Operation(get, resource, context=_tags),
-    "ListInstanceProfiles": Operation(list_, lambda _: profile_arn("*")),
-    "ListInstanceProfilesForRole": Operation(list_for_role, roles.resource, context=roles.tags),
-    "AddRoleToInstanceProfile": Operation(add_role, resource, changes=True, context=_tags),
-    "RemoveRoleFromInstanceProfile": Operation(remove_role, resource, changes=True, context=_tags),
-    "DeleteInstanceProfile": Operation(delete, resource, changes=True, context=_tags),
-    "TagInstanceProfile": Operation(tag, resource, changes=True, context=_tags),
-    "UntagInstanceProfile": Operation(untag, resource, changes=True, context=_tags),
-    "ListInstanceProfileTags": Operation(list_tags, resource, context=_tags),
+    "GetInstanceProfile": Operation(get, resource, context=_build_tag_keys),
+    "ListInstanceProfiles": Operation(list_, lambda _: format_profile_arn("*")),
+    "ListInstanceProfilesForRole": Operation(list_for_role, roles.resource, context=roles.build_condition_keys),
+    "AddRoleToInstanceProfile": Operation(add_role, resource, changes=True, context=_build_tag_keys),
+    "RemoveRoleFromInstanceProfile": Operation(remove_role, resource, changes=True, context=_build_tag_keys),
+    "DeleteInstanceProfile": Operation(delete, resource, changes=True, context=_build_tag_keys),
+    "TagInstanceProfile": Operation(tag, resource, changes=True, context=_build_tag_keys),
+    "UntagInstanceProfile": Operation(untag, resource, changes=True, context=_build_tag_keys),
+    "ListInstanceProfileTags": Operation(list_tags, resource, context=_build_tag_keys),
 }

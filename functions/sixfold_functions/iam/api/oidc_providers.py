@@ -15,7 +15,7 @@ from sixfold_events.types.iam import IssuerRegistered
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import issuer_arn
+from sixfold_functions.iam.directory import format_issuer_arn
 from sixfold_functions.policy import condition_keys, trust_policy
 
 PROVIDERS_MAX = 100
@@ -24,7 +24,7 @@ PROVIDERS_MAX = 100
 
 def resource(request: OperationRequest) -> str:
     """Returns the ARN of the OIDC provider that the request names, for the permission check."""
-    return str(request.get("OpenIDConnectProviderArn") or issuer_arn(request.get("Url", "https://*")))
+    return str(request.get("OpenIDConnectProviderArn") or format_issuer_arn(request.get("Url", "https://*")))
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -43,14 +43,16 @@ def create(request: OperationRequest) -> OperationResult:
         tags=operation.add_request_tags(request, {}),
     )
     tags = operation.format_tags(event.tags)
-    return OperationResult({"OpenIDConnectProviderArn": issuer_arn(url), "Tags": tags or None}, [_validate(event)])
+    return OperationResult(
+        {"OpenIDConnectProviderArn": format_issuer_arn(url), "Tags": tags or None}, [_validate(event)]
+    )
 
 
 def get(request: OperationRequest) -> OperationResult:
     """Handles GetOpenIDConnectProvider."""
     event = _find(request)
     response: dict[str, Any] = {
-        "Url": trust_policy.issuer_key(event.url),
+        "Url": trust_policy.to_issuer_key(event.url),
         "ClientIDList": event.audiences,
         "ThumbprintList": event.thumbprints,
         "CreateDate": operation.to_datetime(event.registered_at_ms),
@@ -61,7 +63,7 @@ def get(request: OperationRequest) -> OperationResult:
 
 def list_(request: OperationRequest) -> OperationResult:
     """Handles ListOpenIDConnectProviders."""
-    arns = [{"Arn": issuer_arn(url)} for url in sorted(request.directory.registrations)]
+    arns = [{"Arn": format_issuer_arn(url)} for url in sorted(request.directory.registrations)]
     return OperationResult({"OpenIDConnectProviderList": arns})
 
 
@@ -114,7 +116,7 @@ def _lookup(request: OperationRequest) -> IssuerRegistered | None:
     """Returns the provider with exactly the ARN in the request, because the permission is checked for that text."""
     arn = request.parameters["OpenIDConnectProviderArn"]
     provider = request.directory.registrations.get(trust_policy.to_issuer_url(arn))
-    return provider if provider is not None and issuer_arn(provider.url) == arn else None
+    return provider if provider is not None and format_issuer_arn(provider.url) == arn else None
 
 
 def _find(request: OperationRequest) -> IssuerRegistered:
@@ -124,7 +126,7 @@ def _find(request: OperationRequest) -> IssuerRegistered:
     return provider
 
 
-def _tags(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+def _build_tag_keys(request: OperationRequest) -> dict[str, tuple[str, ...]]:
     provider = _lookup(request)
     return {} if provider is None else condition_keys.from_resource_tags(provider.tags)
 
@@ -139,13 +141,17 @@ def _validate(event: IssuerRegistered) -> IssuerRegistered:
 
 OPERATIONS = {
     "CreateOpenIDConnectProvider": Operation(create, resource, changes=True),
-    "GetOpenIDConnectProvider": Operation(get, resource, context=_tags),
-    "ListOpenIDConnectProviders": Operation(list_, lambda _: issuer_arn("https://*")),
-    "DeleteOpenIDConnectProvider": Operation(delete, resource, changes=True, context=_tags),
-    "AddClientIDToOpenIDConnectProvider": Operation(add_client, resource, changes=True, context=_tags),
-    "RemoveClientIDFromOpenIDConnectProvider": Operation(remove_client, resource, changes=True, context=_tags),
-    "UpdateOpenIDConnectProviderThumbprint": Operation(update_thumbprints, resource, changes=True, context=_tags),
-    "TagOpenIDConnectProvider": Operation(tag, resource, changes=True, context=_tags),
-    "UntagOpenIDConnectProvider": Operation(untag, resource, changes=True, context=_tags),
-    "ListOpenIDConnectProviderTags": Operation(list_tags, resource, context=_tags),
+    "GetOpenIDConnectProvider": Operation(get, resource, context=_build_tag_keys),
+    "ListOpenIDConnectProviders": Operation(list_, lambda _: format_issuer_arn("https://*")),
+    "DeleteOpenIDConnectProvider": Operation(delete, resource, changes=True, context=_build_tag_keys),
+    "AddClientIDToOpenIDConnectProvider": Operation(add_client, resource, changes=True, context=_build_tag_keys),
+    "RemoveClientIDFromOpenIDConnectProvider": Operation(
+        remove_client, resource, changes=True, context=_build_tag_keys
+    ),
+    "UpdateOpenIDConnectProviderThumbprint": Operation(
+        update_thumbprints, resource, changes=True, context=_build_tag_keys
+    ),
+    "TagOpenIDConnectProvider": Operation(tag, resource, changes=True, context=_build_tag_keys),
+    "UntagOpenIDConnectProvider": Operation(untag, resource, changes=True, context=_build_tag_keys),
+    "ListOpenIDConnectProviderTags": Operation(list_tags, resource, context=_build_tag_keys),
 }

@@ -124,7 +124,7 @@ def get_group(request: OperationRequest) -> Group:
     return group
 
 
-def unique_id(prefix: str, entropy: sessions.Entropy) -> str:
+def generate_unique_id(prefix: str, entropy: sessions.Entropy) -> str:
     """Creates a unique id as AWS does: a prefix of four letters and 17 random characters."""
     return prefix + base64.b32encode(entropy(15)).decode()[:17]
 

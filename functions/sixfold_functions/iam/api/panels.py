@@ -19,7 +19,7 @@ from sixfold.gateway.aws import account
 ENTRIES_MAX = 1000
 
 
-def _policy_block(title: str, encoded: str) -> Text:
+def _build_policy_block(title: str, encoded: str) -> Text:
     return blocks.text(title, json.dumps(json.loads(unquote(encoded)), indent=2, ensure_ascii=False), "code")
 
 
@@ -29,7 +29,7 @@ async def _show(view: View) -> Page:
             return await _show_entity(view, kind, name)
     page_blocks: list[Block] = []
     for kind in ("Role", "User"):
-        if kind == "Role" or await view.is_allowed("iam:ListUsers", _arn_prefix("user")):
+        if kind == "Role" or await view.is_allowed("iam:ListUsers", _format_arn_prefix("user")):
             rows: list[Sequence[Cell]] = [
                 (
                     link(name, "roles", **{kind.lower(): name})
@@ -46,7 +46,7 @@ async def _show(view: View) -> Page:
     return Page("Roles and users", page_blocks, refresh_s=None)
 
 
-def _arn_prefix(kind: str) -> str:
+def _format_arn_prefix(kind: str) -> str:
     return f"arn:aws:iam::{account.ACCOUNT}:{kind}/"
 
 
@@ -72,7 +72,7 @@ async def _show_entity(view: View, kind: str, name: str) -> Page:
         details["Managed policies"] = [Code(attachment["PolicyArn"]) for attachment in attached]
     page_blocks: list[Block] = [DescriptionList("", details)]
     if kind == "Role":
-        page_blocks.append(_policy_block("Trust policy", entity["AssumeRolePolicyDocument"]))
+        page_blocks.append(_build_policy_block("Trust policy", entity["AssumeRolePolicyDocument"]))
     elif await may("iam:ListAccessKeys"):
         keys = (await call("ListAccessKeys"))["AccessKeyMetadata"]
         rows = [(Code(key["AccessKeyId"]), key["Status"], blocks.time(key["CreateDate"])) for key in keys]
@@ -80,7 +80,9 @@ async def _show_entity(view: View, kind: str, name: str) -> Page:
     if await may(f"iam:List{kind}Policies") and await may(f"iam:Get{kind}Policy"):
         for policy in (await call(f"List{kind}Policies"))["PolicyNames"][:20]:
             page_blocks.append(
-                _policy_block(f"Policy {policy}", (await call(f"Get{kind}Policy", PolicyName=policy))["PolicyDocument"])
+                _build_policy_block(
+                    f"Policy {policy}", (await call(f"Get{kind}Policy", PolicyName=policy))["PolicyDocument"]
+                )
             )
     return Page(f"{kind} {name}", page_blocks, trail=[link("Roles and users", "roles")], refresh_s=None)
 
@@ -91,5 +93,5 @@ panel = Panel(
     group="Security",
     show=_show,
     permission="iam:ListRoles",
-    resource=_arn_prefix("role"),
+    resource=_format_arn_prefix("role"),
 )

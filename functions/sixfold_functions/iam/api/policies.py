@@ -13,7 +13,15 @@ from sixfold_events.types.iam import GroupChanged, PolicyChanged, RoleDefined, U
 from sixfold_functions.iam import authorization, aws_policies, directory
 from sixfold_functions.iam.api import groups, operation, roles, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import Group, InvalidEntryError, ManagedPolicy, NamedPolicy, Role, User, policy_arn
+from sixfold_functions.iam.directory import (
+    Group,
+    InvalidEntryError,
+    ManagedPolicy,
+    NamedPolicy,
+    Role,
+    User,
+    format_policy_arn,
+)
 from sixfold_functions.iam.explain import build_session
 from sixfold_functions.policy import condition_keys, document, explain
 from sixfold_functions.policy.document import Policy, Request
@@ -37,7 +45,7 @@ class _EntityKind:
         self._name = name
         self._find = find
 
-    def _policies(self, request: OperationRequest) -> dict[str, str]:
+    def _get_policies(self, request: OperationRequest) -> dict[str, str]:
         return dict(self._find(request).event.policies)
 
     def _with_policies(self, request: OperationRequest, policies: dict[str, str]) -> Entity:
@@ -51,8 +59,10 @@ class _EntityKind:
 
     def put(self, request: OperationRequest) -> OperationResult:
         """Handles PutUserPolicy, PutGroupPolicy, PutRolePolicy."""
-        policies = self._policies(request) | {request.parameters["PolicyName"]: request.parameters["PolicyDocument"]}
-        size, size_max = sum(policy_size(text) for text in policies.values()), SIZES_MAX[self._name]
+        policies = self._get_policies(request) | {
+            request.parameters["PolicyName"]: request.parameters["PolicyDocument"]
+        }
+        size, size_max = sum(compute_policy_size(text) for text in policies.values()), SIZES_MAX[self._name]
         if size > size_max:
             name = self._find(request).name
             raise AwsError(
@@ -63,7 +73,7 @@ class _EntityKind:
     def get(self, request: OperationRequest) -> OperationResult:
         """Handles GetUserPolicy, GetGroupPolicy, GetRolePolicy."""
         name = request.parameters["PolicyName"]
-        text = self._policies(request).get(name)
+        text = self._get_policies(request).get(name)
         if text is None:
             raise self._no_policy_error(name)
         return OperationResult(
@@ -76,12 +86,12 @@ class _EntityKind:
 
     def list_(self, request: OperationRequest) -> OperationResult:
         """Handles ListUserPolicies, ListGroupPolicies, ListRolePolicies."""
-        names = {name: name for name in self._policies(request)}
+        names = {name: name for name in self._get_policies(request)}
         return OperationResult(operation.paginate(request, "PolicyNames", names, lambda name: name))
 
     def delete(self, request: OperationRequest) -> OperationResult:
         """Handles DeleteUserPolicy, DeleteGroupPolicy, DeleteRolePolicy."""
-        policies, name = self._policies(request), request.parameters["PolicyName"]
+        policies, name = self._get_policies(request), request.parameters["PolicyName"]
         if policies.pop(name, None) is None:
             raise self._no_policy_error(name)
         return OperationResult(changes=[self._with_policies(request, policies)])
@@ -94,7 +104,7 @@ class _EntityKind:
         event, arn = self._find(request).event, request.parameters["PolicyArn"]
         if not arn.startswith("arn:"):
             raise AwsError("ValidationError", "Invalid ARN:  Could not be parsed!")
-        if request.directory.managed_policy(arn) is None:
+        if request.directory.find_managed_policy(arn) is None:
             raise AwsError("NoSuchEntity", f"Policy {arn} does not exist or is not attachable.")
         attached = [attached_arn for attached_arn in event.attached if attached_arn != arn] + [arn]
         operation.check_quota(len(attached), ATTACHED_MAX, f"PoliciesPer{self._name}")
@@ -114,7 +124,7 @@ class _EntityKind:
         arns = {arn: arn for arn in self._find(request).event.attached}
         return OperationResult(operation.paginate(request, "AttachedPolicies", arns, _format_attachment))
 
-    def operations(self, operation: Callable[..., Operation]) -> dict[str, Operation]:
+    def build_operations(self, operation: Callable[..., Operation]) -> dict[str, Operation]:
         """Returns the IAM API operations on the policies of users, groups or roles, by their AWS names."""
         name = self._name
         return {
@@ -128,7 +138,7 @@ class _EntityKind:
         }
 
 
-def policy_size(text: str) -> int:
+def compute_policy_size(text: str) -> int:
     """Returns the size of a policy as AWS counts it for quotas: the number of characters, without white space."""
     return len("".join(text.split()))
 
@@ -137,26 +147,36 @@ def _format_attachment(arn: str) -> dict[str, str]:
     return {"PolicyName": arn.rpartition("/")[2], "PolicyArn": arn}
 
 
-def _user_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, users.resource, changes, lambda request: {**users.tags(request), **_policy_arn(request)})
+def _build_user_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+    return Operation(
+        run,
+        users.resource,
+        changes,
+        lambda request: {**users.build_condition_keys(request), **_build_policy_arn_key(request)},
+    )
 
 
-def _group_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, groups.resource, changes, _policy_arn)
+def _build_group_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+    return Operation(run, groups.resource, changes, _build_policy_arn_key)
 
 
-def _role_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
-    return Operation(run, roles.resource, changes, lambda request: {**roles.tags(request), **_policy_arn(request)})
+def _build_role_operation(run: Callable[[OperationRequest], OperationResult], *, changes: bool = False) -> Operation:
+    return Operation(
+        run,
+        roles.resource,
+        changes,
+        lambda request: {**roles.build_condition_keys(request), **_build_policy_arn_key(request)},
+    )
 
 
-def _policy_arn(request: OperationRequest) -> dict[str, Any]:
+def _build_policy_arn_key(request: OperationRequest) -> dict[str, Any]:
     return {"iam:PolicyARN": (request.parameters["PolicyArn"],)} if "PolicyArn" in request.parameters else {}
 
 
 INLINE_OPERATIONS = {
-    **_EntityKind("User", operation.get_user).operations(_user_operation),
-    **_EntityKind("Group", operation.get_group).operations(_group_operation),
-    **_EntityKind("Role", operation.get_role).operations(_role_operation),
+    **_EntityKind("User", operation.get_user).build_operations(_build_user_operation),
+    **_EntityKind("Group", operation.get_group).build_operations(_build_group_operation),
+    **_EntityKind("Role", operation.get_role).build_operations(_build_role_operation),
 }
 
 
@@ -166,7 +186,7 @@ POLICIES_MAX, VERSIONS_MAX, SIZE_MAX = 1500, 5, 6144
 
 def resource(request: OperationRequest) -> str:
     """Returns the ARN of the managed policy that the request names, for the permission check."""
-    return str(request.get("PolicyArn") or policy_arn(request.get("PolicyName", "*"), request.get("Path", "/")))
+    return str(request.get("PolicyArn") or format_policy_arn(request.get("PolicyName", "*"), request.get("Path", "/")))
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -177,11 +197,11 @@ def create(request: OperationRequest) -> OperationResult:
             "EntityAlreadyExists", f"A policy called {name} already exists. Duplicate names are not allowed."
         )
     operation.check_quota(len(request.directory.managed) + 1, POLICIES_MAX, "PoliciesPerAccount")
-    operation.check_quota(policy_size(text), SIZE_MAX, "PolicySize")
+    operation.check_quota(compute_policy_size(text), SIZE_MAX, "PolicySize")
     event = PolicyChanged(
         entry=f"policy/{name}",
         name=name,
-        policy_id=operation.unique_id("ANPA", request.entropy),
+        policy_id=operation.generate_unique_id("ANPA", request.entropy),
         created_at_ms=request.now_ms,
         updated_at_ms=request.now_ms,
         document=text,
@@ -207,7 +227,7 @@ def list_(request: OperationRequest) -> OperationResult:
     aws_arns = [arn for arn in aws_policies.list_all() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
     arns = [*(local_arns if scope != "AWS" else ()), *(aws_arns if scope != "Local" else ())]
     if request.get("OnlyAttached"):
-        arns = [arn for arn in arns if _attached_to(request, arn)]
+        arns = [arn for arn in arns if _list_attached_to(request, arn)]
     return OperationResult(
         operation.paginate(request, "Policies", {arn: arn for arn in arns}, lambda arn: _format_summary(request, arn))
     )
@@ -216,13 +236,13 @@ def list_(request: OperationRequest) -> OperationResult:
 def _format_summary(request: OperationRequest, arn: str) -> dict[str, Any]:
     """Formats a policy for ListPolicies. Does not load the document of a policy of AWS, because that is slow."""
     local = request.directory.managed.get(arn)
-    return _format_policy(request, local or ManagedPolicy(directory.aws_policy_event(aws_policies.list_all()[arn]), ()))
+    return _format_policy(request, local or ManagedPolicy(directory.to_policy_event(aws_policies.list_all()[arn]), ()))
 
 
 def delete(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicy. The call is rejected if the policy is attached or has several versions."""
     policy = _find_local(request)
-    if _attached_to(request, policy.arn) or _bounded_by(request, policy.arn):
+    if _list_attached_to(request, policy.arn) or _list_bounded_by(request, policy.arn):
         raise AwsError("DeleteConflict", "Cannot delete a policy attached to entities.")
     if len(policy.event.versions) > 1:
         raise AwsError(
@@ -238,7 +258,7 @@ def create_version(request: OperationRequest) -> OperationResult:
     event, text = _find_local(request).event, request.parameters["PolicyDocument"]
     if len(event.versions) >= VERSIONS_MAX:
         raise AwsError("LimitExceeded", f"A managed policy can have up to {VERSIONS_MAX} versions. Delete one first.")
-    operation.check_quota(policy_size(text), SIZE_MAX, "PolicySize")
+    operation.check_quota(compute_policy_size(text), SIZE_MAX, "PolicySize")
     number = event.version_count + 1
     version = f"v{number}"
     changed = replace(
@@ -260,7 +280,7 @@ def _check_version(text: str) -> None:
 def get_version(request: OperationRequest) -> OperationResult:
     """Handles GetPolicyVersion."""
     event = _find(request).event
-    return OperationResult({"PolicyVersion": _format_version(event, _version(request, event))})
+    return OperationResult({"PolicyVersion": _format_version(event, _require_version(request, event))})
 
 
 def list_versions(request: OperationRequest) -> OperationResult:
@@ -275,7 +295,7 @@ def list_versions(request: OperationRequest) -> OperationResult:
 def set_default(request: OperationRequest) -> OperationResult:
     """Handles SetDefaultPolicyVersion."""
     event = _find_local(request).event
-    version = _version(request, event)
+    version = _require_version(request, event)
     changed = replace(event, default_version=version, document=event.versions[version], updated_at_ms=request.now_ms)
     return OperationResult(changes=[operation.validate_policy(directory.parse_managed_policy, changed)])
 
@@ -283,7 +303,7 @@ def set_default(request: OperationRequest) -> OperationResult:
 def delete_version(request: OperationRequest) -> OperationResult:
     """Handles DeletePolicyVersion."""
     event = _find_local(request).event
-    version = _version(request, event)
+    version = _require_version(request, event)
     if version == event.default_version:
         raise AwsError("DeleteConflict", "Cannot delete the default version of a policy.")
     return OperationResult(
@@ -299,8 +319,8 @@ def delete_version(request: OperationRequest) -> OperationResult:
 def list_entities(request: OperationRequest) -> OperationResult:
     """Handles ListEntitiesForPolicy."""
     arn, usage = _find(request).arn, request.get("PolicyUsageFilter")
-    attached = [] if usage == "PermissionsBoundary" else _attached_to(request, arn)
-    bounded = [] if usage == "PermissionsPolicy" else _bounded_by(request, arn)
+    attached = [] if usage == "PermissionsBoundary" else _list_attached_to(request, arn)
+    bounded = [] if usage == "PermissionsPolicy" else _list_bounded_by(request, arn)
     names = {f"{kind}/{name}": (kind, name, unique_id) for kind, name, unique_id in (*attached, *bounded)}
     entity_filter = request.get("EntityFilter")
     names = {key: entity for key, entity in names.items() if entity_filter in (None, entity[0])}
@@ -316,7 +336,7 @@ def list_entities(request: OperationRequest) -> OperationResult:
 
 
 def _find(request: OperationRequest) -> ManagedPolicy:
-    policy = request.directory.managed_policy(request.parameters["PolicyArn"])
+    policy = request.directory.find_managed_policy(request.parameters["PolicyArn"])
     if policy is None:
         raise AwsError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} was not found.")
     return policy
@@ -330,7 +350,7 @@ def _find_local(request: OperationRequest) -> ManagedPolicy:
     return policy
 
 
-def _version(request: OperationRequest, event: PolicyChanged) -> str:
+def _require_version(request: OperationRequest, event: PolicyChanged) -> str:
     version = str(request.parameters["VersionId"])
     if version not in event.versions:
         raise AwsError("NoSuchEntity", f"Policy {request.parameters['PolicyArn']} version {version} does not exist.")
@@ -341,7 +361,7 @@ _EntityRefs = list[tuple[str, str, str]]
 """(kind, name, unique id) of users, groups and roles."""
 
 
-def _attached_to(request: OperationRequest, arn: str) -> _EntityRefs:
+def _list_attached_to(request: OperationRequest, arn: str) -> _EntityRefs:
     directory = request.directory
     holders: tuple[User | Group | Role, ...] = (
         *directory.users.values(),
@@ -351,7 +371,7 @@ def _attached_to(request: OperationRequest, arn: str) -> _EntityRefs:
     return [_to_entity_ref(holder) for holder in holders if arn in holder.event.attached]
 
 
-def _bounded_by(request: OperationRequest, arn: str) -> _EntityRefs:
+def _list_bounded_by(request: OperationRequest, arn: str) -> _EntityRefs:
     holders: tuple[User | Role, ...] = (*request.directory.users.values(), *request.directory.roles.values())
     return [_to_entity_ref(holder) for holder in holders if holder.event.boundary == arn]
 
@@ -368,8 +388,8 @@ def _format_policy(request: OperationRequest, managed: ManagedPolicy) -> dict[st
         "Arn": managed.arn,
         "Path": event.path,
         "DefaultVersionId": event.default_version,
-        "AttachmentCount": len(_attached_to(request, managed.arn)),
-        "PermissionsBoundaryUsageCount": len(_bounded_by(request, managed.arn)),
+        "AttachmentCount": len(_list_attached_to(request, managed.arn)),
+        "PermissionsBoundaryUsageCount": len(_list_bounded_by(request, managed.arn)),
         "IsAttachable": True,
         "Description": event.description or None,
         "CreateDate": operation.to_datetime(event.created_at_ms),
@@ -387,22 +407,22 @@ def _format_version(event: PolicyChanged, version: str, *, text: bool = True) ->
     }
 
 
-def _tags(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+def _build_tag_keys(request: OperationRequest) -> dict[str, tuple[str, ...]]:
     policy = request.directory.managed.get(request.parameters["PolicyArn"])
     return {} if policy is None else condition_keys.from_resource_tags(policy.event.tags)
 
 
 MANAGED_OPERATIONS = {
     "CreatePolicy": Operation(create, resource, changes=True),
-    "GetPolicy": Operation(get, resource, context=_tags),
-    "ListPolicies": Operation(list_, lambda _: policy_arn("*")),
-    "DeletePolicy": Operation(delete, resource, changes=True, context=_tags),
-    "CreatePolicyVersion": Operation(create_version, resource, changes=True, context=_tags),
-    "GetPolicyVersion": Operation(get_version, resource, context=_tags),
-    "ListPolicyVersions": Operation(list_versions, resource, context=_tags),
-    "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True, context=_tags),
-    "DeletePolicyVersion": Operation(delete_version, resource, changes=True, context=_tags),
-    "ListEntitiesForPolicy": Operation(list_entities, resource, context=_tags),
+    "GetPolicy": Operation(get, resource, context=_build_tag_keys),
+    "ListPolicies": Operation(list_, lambda _: format_policy_arn("*")),
+    "DeletePolicy": Operation(delete, resource, changes=True, context=_build_tag_keys),
+    "CreatePolicyVersion": Operation(create_version, resource, changes=True, context=_build_tag_keys),
+    "GetPolicyVersion": Operation(get_version, resource, context=_build_tag_keys),
+    "ListPolicyVersions": Operation(list_versions, resource, context=_build_tag_keys),
+    "SetDefaultPolicyVersion": Operation(set_default, resource, changes=True, context=_build_tag_keys),
+    "DeletePolicyVersion": Operation(delete_version, resource, changes=True, context=_build_tag_keys),
+    "ListEntitiesForPolicy": Operation(list_entities, resource, context=_build_tag_keys),
 }
 
 
@@ -430,9 +450,9 @@ def simulate(request: OperationRequest) -> OperationResult:
     except document.MalformedPolicyError as error:
         raise AwsError("InvalidInput", str(error)) from error
     policies = [*((named_policy.label, named_policy.policy) for named_policy in identity_policies), *input_policies]
-    context = authorization.principal_context(request.directory, session, request.now_ms / 1000)
+    context = authorization.build_principal_context(request.directory, session, request.now_ms / 1000)
     context |= {
-        condition_keys.canonical_name(context_entry.get("ContextKeyName", "")): tuple(
+        condition_keys.to_canonical_name(context_entry.get("ContextKeyName", "")): tuple(
             context_entry.get("ContextKeyValues", ())
         )
         for context_entry in request.get("ContextEntries", ())
@@ -474,18 +494,20 @@ def _simulate_request(
         "MatchedStatements": [
             {"SourcePolicyId": finding.source, "SourcePolicyType": "IAM Policy"} for finding in matched
         ],
-        "MissingContextValues": explain.missing_keys(policies, request),
+        "MissingContextValues": explain.find_missing_keys(policies, request),
         **bounded,
     }
 
 
-def _simulated_entity(request: OperationRequest) -> str:
+def _resolve_simulated_entity(request: OperationRequest) -> str:
     """Returns the ARN of the user or role that is simulated, with its real path instead of the one in the request."""
     source_arn = str(request.parameters["PolicySourceArn"])
     try:
-        return authorization.principal_arn(build_session(request.directory, source_arn, request.now_ms / 1000, tags={}))
+        return authorization.format_principal_arn(
+            build_session(request.directory, source_arn, request.now_ms / 1000, tags={})
+        )
     except InvalidEntryError:
         return source_arn
 
 
-SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _simulated_entity)}
+SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _resolve_simulated_entity)}

@@ -12,7 +12,7 @@ from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, role_arn
+from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, format_role_arn
 from sixfold_functions.policy import document
 from sixfold_functions.policy.document import MalformedPolicyError
 
@@ -24,14 +24,18 @@ def resource(request: OperationRequest) -> str:
     """Returns the ARN of the role that the request names, for the permission check."""
     name = request.get("RoleName", "*")
     role = request.directory.roles.get(name)
-    return role.arn if role is not None else role_arn(name, request.get("Path", "/"))
+    return role.arn if role is not None else format_role_arn(name, request.get("Path", "/"))
 
 
-def tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
     role = request.directory.roles.get(request.get("RoleName", ""))
     tag_keys = {} if role is None else {f"aws:ResourceTag/{name}": (text,) for name, text in role.event.tags.items()}
-    return {**tag_keys, **boundaries.current_boundary_keys(role), **boundaries.requested_boundary_keys(request)}
+    return {
+        **tag_keys,
+        **boundaries.build_current_boundary_keys(role),
+        **boundaries.build_requested_boundary_keys(request),
+    }
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -46,12 +50,12 @@ def create(request: OperationRequest) -> OperationResult:
         trust_policy=request.parameters["AssumeRolePolicyDocument"],
         defined_at_ms=request.now_ms,
         session_s_max=request.get("MaxSessionDuration", SESSION_S_DEFAULT),
-        role_id=operation.unique_id("AROA", request.entropy),
+        role_id=operation.generate_unique_id("AROA", request.entropy),
         path=request.get("Path", "/"),
         description=request.get("Description", ""),
         tags=operation.add_request_tags(request, {}),
         created_at_ms=request.now_ms,
-        boundary=boundaries.requested_boundary(request),
+        boundary=boundaries.get_requested_boundary(request),
     )
     event = _with_trusted_ids(request, event)
     return OperationResult({"Role": format_role(request, directory.parse_role(event))}, [event])
@@ -64,7 +68,7 @@ def _with_trusted_ids(request: OperationRequest, event: RoleDefined) -> RoleDefi
     """
     trust = directory.parse_role(operation.validate_policy(directory.parse_role, event)).trust
     try:
-        return replace(event, trusted_ids=document.resolve_principal_ids(trust, request.directory.principal_id))
+        return replace(event, trusted_ids=document.resolve_principal_ids(trust, request.directory.find_principal_id))
     except MalformedPolicyError as error:
         raise AwsError("MalformedPolicyDocument", str(error)) from error
 
@@ -149,7 +153,9 @@ def format_role(request: OperationRequest, role: Role, *, is_summary: bool = Fal
         "Arn": role.arn,
         "CreateDate": operation.to_datetime(event.created_at_ms),
         "AssumeRolePolicyDocument": operation.encode_document(
-            document.replace_deleted_principals(event.trust_policy, event.trusted_ids, request.directory.principal_id)
+            document.replace_deleted_principals(
+                event.trust_policy, event.trusted_ids, request.directory.find_principal_id
+            )
         ),
         "Description": event.description or None,
         "MaxSessionDuration": event.session_s_max,
@@ -164,20 +170,20 @@ def format_role(request: OperationRequest, role: Role, *, is_summary: bool = Fal
 
 
 OPERATIONS = {
-    "CreateRole": Operation(create, resource, changes=True, context=boundaries.requested_boundary_keys),
-    "GetRole": Operation(get, resource, context=tags),
-    "ListRoles": Operation(list_, lambda _: role_arn("")),
-    "UpdateRole": Operation(update, resource, changes=True, context=tags),
-    "UpdateRoleDescription": Operation(update_description, resource, changes=True, context=tags),
-    "UpdateAssumeRolePolicy": Operation(update_trust, resource, changes=True, context=tags),
+    "CreateRole": Operation(create, resource, changes=True, context=boundaries.build_requested_boundary_keys),
+    "GetRole": Operation(get, resource, context=build_condition_keys),
+    "ListRoles": Operation(list_, lambda _: format_role_arn("")),
+    "UpdateRole": Operation(update, resource, changes=True, context=build_condition_keys),
+    "UpdateRoleDescription": Operation(update_description, resource, changes=True, context=build_condition_keys),
+    "UpdateAssumeRolePolicy": Operation(update_trust, resource, changes=True, context=build_condition_keys),
     "PutRolePermissionsBoundary": Operation(
-        boundaries.put_boundary_handler(operation.get_role), resource, changes=True, context=tags
+        boundaries.put_boundary_handler(operation.get_role), resource, changes=True, context=build_condition_keys
     ),
     "DeleteRolePermissionsBoundary": Operation(
-        boundaries.delete_boundary_handler(operation.get_role), resource, changes=True, context=tags
+        boundaries.delete_boundary_handler(operation.get_role), resource, changes=True, context=build_condition_keys
     ),
-    "DeleteRole": Operation(delete, resource, changes=True, context=tags),
-    "TagRole": Operation(tag, resource, changes=True, context=tags),
-    "UntagRole": Operation(untag, resource, changes=True, context=tags),
-    "ListRoleTags": Operation(list_tags, resource, context=tags),
+    "DeleteRole": Operation(delete, resource, changes=True, context=build_condition_keys),
+    "TagRole": Operation(tag, resource, changes=True, context=build_condition_keys),
+    "UntagRole": Operation(untag, resource, changes=True, context=build_condition_keys),
+    "ListRoleTags": Operation(list_tags, resource, context=build_condition_keys),
 }

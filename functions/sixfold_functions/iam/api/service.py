@@ -73,11 +73,12 @@ class IamService:
         return await self._perform(call, session, operation)
 
     async def _perform(self, call: Call, session: sessions.Session, operation: Operation) -> Mapping[str, Any]:
-        audit_fields: dict[str, Any] = {"parameters": _recorded_parameters(call)}
+        audit_fields: dict[str, Any] = {"parameters": _select_recorded_parameters(call)}
         try:
-            if operation.changes and zones.home_url():  # the lock that orders changes is a file in the home zone
+            if operation.changes and zones.get_home_url():  # the lock that orders changes is a file in the home zone
                 raise AwsError(
-                    "InvalidAction", f"Only the home zone changes users, roles and policies; call {zones.home_url()}"
+                    "InvalidAction",
+                    f"Only the home zone changes users, roles and policies; call {zones.get_home_url()}",
                 )
             keys = await get_session_keys(self._process)
 
@@ -140,12 +141,12 @@ class IamService:
             if not verdict.allowed:
                 raise AwsError(
                     "AccessDenied",
-                    f"User: {authorization.session_arn(session)} is not authorized to perform: {action} "
-                    f"on resource: {resource} {verdict.rejection(action)}",
+                    f"User: {authorization.format_session_arn(session)} is not authorized to perform: {action} "
+                    f"on resource: {resource} {verdict.format_rejection(action)}",
                 )
 
 
-def _recorded_parameters(call: Call) -> dict[str, str]:
+def _select_recorded_parameters(call: Call) -> dict[str, str]:
     return {
         name: str(value)
         for name, value in call.parameters.items()

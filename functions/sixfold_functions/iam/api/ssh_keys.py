@@ -45,10 +45,11 @@ def has_ssh_keys(directory: Directory) -> bool:
     return any(_iter_keys(directory))
 
 
-def active_ssh_key_id(directory: Directory, encoded: str) -> str | None:
+def find_active_ssh_key_id(directory: Directory, encoded: str) -> str | None:
     """Returns the id of an active key. `encoded` is the key in base64, the second word of a `.pub` file."""
     return next(
-        (key.key_id for _, key in _iter_keys(directory) if key.active and _base64_part(key.body) == encoded), None
+        (key.key_id for _, key in _iter_keys(directory) if key.active and _extract_base64_part(key.body) == encoded),
+        None,
     )
 
 
@@ -73,11 +74,11 @@ def find_ssh_key_session(directory: Directory, key_id: str, now_s: int) -> sessi
 def upload(request: OperationRequest) -> OperationResult:
     """Handles UploadSSHPublicKey."""
     user, body = operation.get_user(request), _normalize(request.parameters["SSHPublicKeyBody"])
-    if any(_base64_part(key.body) == _base64_part(body) for _, key in _iter_keys(request.directory)):
+    if any(_extract_base64_part(key.body) == _extract_base64_part(body) for _, key in _iter_keys(request.directory)):
         raise AwsError("DuplicateSSHPublicKey", "A user has this SSH public key already; create another key")
     operation.check_quota(len(user.event.ssh_keys) + 1, KEYS_MAX, "SSHPublicKeysPerUser")
     key = SshPublicKey(
-        key_id=operation.unique_id("APKA", request.entropy)[:20], body=body, created_at_ms=request.now_ms
+        key_id=operation.generate_unique_id("APKA", request.entropy)[:20], body=body, created_at_ms=request.now_ms
     )
     changed = replace(user.event, ssh_keys=[*user.event.ssh_keys, key])
     return OperationResult({"SSHPublicKey": _describe(user, key, body)}, [changed])
@@ -97,7 +98,7 @@ def list_(request: OperationRequest) -> OperationResult:
     """Handles ListSSHPublicKeys."""
     user = operation.get_user(request)
     keys = {key.key_id: key for key in user.event.ssh_keys}
-    return OperationResult(operation.paginate(request, "SSHPublicKeys", keys, lambda key: _summary(user, key)))
+    return OperationResult(operation.paginate(request, "SSHPublicKeys", keys, lambda key: _format_summary(user, key)))
 
 
 def update(request: OperationRequest) -> OperationResult:
@@ -147,11 +148,11 @@ def _normalize(text: str) -> str:
     return f"{kind} {encoded} {' '.join(comment)[:COMMENT_CHARS_MAX]}".rstrip()
 
 
-def _base64_part(body: str) -> str:
+def _extract_base64_part(body: str) -> str:
     return body.split(" ", 2)[1]
 
 
-def _summary(user: User, key: SshPublicKey) -> dict[str, Any]:
+def _format_summary(user: User, key: SshPublicKey) -> dict[str, Any]:
     return {
         "UserName": user.name,
         "SSHPublicKeyId": key.key_id,
@@ -161,14 +162,14 @@ def _summary(user: User, key: SshPublicKey) -> dict[str, Any]:
 
 
 def _describe(user: User, key: SshPublicKey, body: str) -> dict[str, Any]:
-    fingerprint = hashlib.md5(base64.b64decode(_base64_part(key.body)), usedforsecurity=False).digest().hex(":")
-    return {**_summary(user, key), "Fingerprint": fingerprint, "SSHPublicKeyBody": body}
+    fingerprint = hashlib.md5(base64.b64decode(_extract_base64_part(key.body)), usedforsecurity=False).digest().hex(":")
+    return {**_format_summary(user, key), "Fingerprint": fingerprint, "SSHPublicKeyBody": body}
 
 
 OPERATIONS = {
-    "UploadSSHPublicKey": Operation(upload, users.resource, changes=True, context=users.tags),
-    "GetSSHPublicKey": Operation(get, users.resource, context=users.tags),
-    "ListSSHPublicKeys": Operation(list_, users.resource, context=users.tags),
-    "UpdateSSHPublicKey": Operation(update, users.resource, changes=True, context=users.tags),
-    "DeleteSSHPublicKey": Operation(delete, users.resource, changes=True, context=users.tags),
+    "UploadSSHPublicKey": Operation(upload, users.resource, changes=True, context=users.build_condition_keys),
+    "GetSSHPublicKey": Operation(get, users.resource, context=users.build_condition_keys),
+    "ListSSHPublicKeys": Operation(list_, users.resource, context=users.build_condition_keys),
+    "UpdateSSHPublicKey": Operation(update, users.resource, changes=True, context=users.build_condition_keys),
+    "DeleteSSHPublicKey": Operation(delete, users.resource, changes=True, context=users.build_condition_keys),
 }

@@ -12,7 +12,7 @@ from sixfold_events.types.iam import AccessKeyChanged, UserChanged
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, user_arn
+from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, format_user_arn
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
 
@@ -25,14 +25,18 @@ def resource(request: OperationRequest) -> str:
     is_caller = request.session.kind == sessions.USER and "UserName" not in request.parameters
     name = request.session.name if is_caller else request.get("UserName", "*")
     user = request.directory.users.get(name)
-    return user.arn if user is not None else user_arn(name, request.get("Path", "/"))
+    return user.arn if user is not None else format_user_arn(name, request.get("Path", "/"))
 
 
-def tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     user = request.directory.users.get(request.get("UserName", request.session.name))
     tag_keys = {} if user is None else condition_keys.from_resource_tags(user.event.tags)
-    return {**tag_keys, **boundaries.current_boundary_keys(user), **boundaries.requested_boundary_keys(request)}
+    return {
+        **tag_keys,
+        **boundaries.build_current_boundary_keys(user),
+        **boundaries.build_requested_boundary_keys(request),
+    }
 
 
 def create(request: OperationRequest) -> OperationResult:
@@ -44,11 +48,11 @@ def create(request: OperationRequest) -> OperationResult:
     event = UserChanged(
         entry=f"user/{name}",
         name=name,
-        user_id=operation.unique_id("AIDA", request.entropy),
+        user_id=operation.generate_unique_id("AIDA", request.entropy),
         created_at_ms=request.now_ms,
         path=path,
         tags=operation.add_request_tags(request, {}),
-        boundary=boundaries.requested_boundary(request),
+        boundary=boundaries.get_requested_boundary(request),
     )
     operation.validate_policy(directory.parse_user, event)
     return OperationResult({"User": format_user(User(event, ()))}, [event])
@@ -103,14 +107,16 @@ def update(request: OperationRequest) -> OperationResult:
     )
 
 
-def renamed_arns(request: OperationRequest) -> list[str]:
+def list_renamed_arns(request: OperationRequest) -> list[str]:
     """Returns the ARN that the user will have after the UpdateUser request `request`; nothing if there is no such user.
 
     The caller needs permission for this new ARN as well as for the old one.
     """
     old = request.directory.users.get(request.parameters["UserName"])
     return (
-        [] if old is None else [user_arn(request.get("NewUserName", old.name), request.get("NewPath", old.event.path))]
+        []
+        if old is None
+        else [format_user_arn(request.get("NewUserName", old.name), request.get("NewPath", old.event.path))]
     )
 
 
@@ -160,7 +166,7 @@ def create_key(request: OperationRequest) -> OperationResult:
     """Handles CreateAccessKey. Only this response contains the secret key."""
     user = operation.get_user(request)
     operation.check_quota(len(request.directory.get_access_keys(user.name)) + 1, KEYS_MAX, "AccessKeysPerUser")
-    key_id = sessions.access_key_id(request.entropy, sessions.USER_KEY_PREFIX)
+    key_id = sessions.generate_access_key_id(request.entropy, sessions.USER_KEY_PREFIX)
     event = AccessKeyChanged(
         entry=f"access-key/{key_id}", access_key_id=key_id, user=user.name, created_at_ms=request.now_ms
     )
@@ -200,18 +206,18 @@ def get_key_last_used(request: OperationRequest) -> OperationResult:
     return OperationResult({"UserName": key.user, "AccessKeyLastUsed": last})
 
 
-def key_owner(request: OperationRequest) -> str:
+def get_key_owner_arn(request: OperationRequest) -> str:
     """Returns the ARN of the user who owns the access key that the request names."""
-    user = _owner(request)
-    return user.arn if user is not None else user_arn("*")
+    user = _find_owner(request)
+    return user.arn if user is not None else format_user_arn("*")
 
 
-def _owner_tags(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
-    user = _owner(request)
+def _build_owner_tag_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
+    user = _find_owner(request)
     return {} if user is None else condition_keys.from_resource_tags(user.event.tags)
 
 
-def _owner(request: OperationRequest) -> User | None:
+def _find_owner(request: OperationRequest) -> User | None:
     key = request.directory.keys.get(request.parameters["AccessKeyId"])
     return request.directory.users.get(key.user) if key is not None else None
 
@@ -234,25 +240,27 @@ def _format_key(key: AccessKeyChanged) -> dict[str, Any]:
 
 
 OPERATIONS = {
-    "CreateUser": Operation(create, resource, changes=True, context=boundaries.requested_boundary_keys),
-    "GetUser": Operation(get, resource, context=tags),
-    "ListUsers": Operation(list_, lambda _: user_arn("")),
-    "UpdateUser": Operation(update, resource, changes=True, context=tags, extra_resources=renamed_arns),
-    "DeleteUser": Operation(delete, resource, changes=True, context=tags),
-    "TagUser": Operation(tag, resource, changes=True, context=tags),
-    "UntagUser": Operation(untag, resource, changes=True, context=tags),
-    "ListUserTags": Operation(list_tags, resource, context=tags),
+    "CreateUser": Operation(create, resource, changes=True, context=boundaries.build_requested_boundary_keys),
+    "GetUser": Operation(get, resource, context=build_condition_keys),
+    "ListUsers": Operation(list_, lambda _: format_user_arn("")),
+    "UpdateUser": Operation(
+        update, resource, changes=True, context=build_condition_keys, extra_resources=list_renamed_arns
+    ),
+    "DeleteUser": Operation(delete, resource, changes=True, context=build_condition_keys),
+    "TagUser": Operation(tag, resource, changes=True, context=build_condition_keys),
+    "UntagUser": Operation(untag, resource, changes=True, context=build_condition_keys),
+    "ListUserTags": Operation(list_tags, resource, context=build_condition_keys),
     "PutUserPermissionsBoundary": Operation(
-        boundaries.put_boundary_handler(operation.get_user), resource, changes=True, context=tags
+        boundaries.put_boundary_handler(operation.get_user), resource, changes=True, context=build_condition_keys
     ),
     "DeleteUserPermissionsBoundary": Operation(
-        boundaries.delete_boundary_handler(operation.get_user), resource, changes=True, context=tags
+        boundaries.delete_boundary_handler(operation.get_user), resource, changes=True, context=build_condition_keys
     ),
-    "CreateAccessKey": Operation(create_key, resource, changes=True, context=tags),
-    "ListAccessKeys": Operation(list_keys, resource, context=tags),
-    "UpdateAccessKey": Operation(update_key, resource, changes=True, context=tags),
-    "DeleteAccessKey": Operation(delete_key, resource, changes=True, context=tags),
-    "GetAccessKeyLastUsed": Operation(get_key_last_used, key_owner, context=_owner_tags),
+    "CreateAccessKey": Operation(create_key, resource, changes=True, context=build_condition_keys),
+    "ListAccessKeys": Operation(list_keys, resource, context=build_condition_keys),
+    "UpdateAccessKey": Operation(update_key, resource, changes=True, context=build_condition_keys),
+    "DeleteAccessKey": Operation(delete_key, resource, changes=True, context=build_condition_keys),
+    "GetAccessKeyLastUsed": Operation(get_key_last_used, get_key_owner_arn, context=_build_owner_tag_keys),
 }
 
 
@@ -266,7 +274,7 @@ _EMPTY_LIST_MEMBERS = {
 }
 
 
-def _empty_list_handler(member: str) -> Callable[[OperationRequest], OperationResult]:
+def _build_empty_list_handler(member: str) -> Callable[[OperationRequest], OperationResult]:
     def run(request: OperationRequest) -> OperationResult:
         operation.get_user(request)
         return OperationResult(operation.paginate(request, member, {}, str))
@@ -274,24 +282,24 @@ def _empty_list_handler(member: str) -> Callable[[OperationRequest], OperationRe
     return run
 
 
-def _no_devices(request: OperationRequest) -> OperationResult:
+def _list_virtual_mfa_devices(request: OperationRequest) -> OperationResult:
     return OperationResult(operation.paginate(request, "VirtualMFADevices", {}, str))
 
 
-def _no_password(request: OperationRequest) -> OperationResult:
+def _get_login_profile(request: OperationRequest) -> OperationResult:
     raise operation.not_found_error(f"Login Profile for User {operation.get_user(request).name}")
 
 
-def _no_password_to_delete(request: OperationRequest) -> OperationResult:
+def _delete_login_profile(request: OperationRequest) -> OperationResult:
     raise AwsError("NoSuchEntity", f"Cannot find Login Profile for User {operation.get_user(request).name}")
 
 
 UNSUPPORTED_OPERATIONS = {
     **{
-        name: Operation(_empty_list_handler(member), resource, context=tags)
+        name: Operation(_build_empty_list_handler(member), resource, context=build_condition_keys)
         for name, member in _EMPTY_LIST_MEMBERS.items()
     },
-    "ListVirtualMFADevices": Operation(_no_devices, lambda _: user_arn("*")),
-    "GetLoginProfile": Operation(_no_password, resource, context=tags),
-    "DeleteLoginProfile": Operation(_no_password_to_delete, resource, context=tags),
+    "ListVirtualMFADevices": Operation(_list_virtual_mfa_devices, lambda _: format_user_arn("*")),
+    "GetLoginProfile": Operation(_get_login_profile, resource, context=build_condition_keys),
+    "DeleteLoginProfile": Operation(_delete_login_profile, resource, context=build_condition_keys),
 }

@@ -16,7 +16,7 @@ from sixfold_functions.aws import gateway_client
 
 async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
     """Calls an IAM operation. Returns its result with all pages, and with times as strings. Raises SixfoldError."""
-    response = await gateway_client.call(base.settings(ctx).data_dir, "iam", method, **parameters)
+    response = await gateway_client.call(base.get_settings(ctx).data_dir, "iam", method, **parameters)
     result: dict[str, Any] = json.loads(json.dumps(response, default=lambda timestamp: timestamp.isoformat()))
     return result
 
@@ -29,7 +29,7 @@ def read_document(path: Path, description: str) -> str:
         raise errors.UsageError(f"cannot read {description} {path}: {error}; check the path") from error
 
 
-def document_result(document: Any) -> Result:
+def build_document_result(document: Any) -> Result:
     """Returns a result whose view is `document` as indented JSON."""
     return Result(document, json.dumps(document, indent=2))
 
@@ -44,7 +44,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
     noun, member = kind.lower(), f"{kind}Name"
 
-    async def policies(ctx: typer.Context, name: NameArgument) -> Result:
+    async def list_policies(ctx: typer.Context, name: NameArgument) -> Result:
         names = (await call_iam(ctx, f"list_{noun}_policies", **{member: name}))["PolicyNames"]
         attached = (await call_iam(ctx, f"list_attached_{noun}_policies", **{member: name}))["AttachedPolicies"]
         rows = [{"PolicyName": policy_name, "Kind": "inline"} for policy_name in names]
@@ -64,7 +64,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
 
     async def get(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
         response = await call_iam(ctx, f"get_{noun}_policy", **{member: name}, PolicyName=policy)
-        return document_result(response["PolicyDocument"])
+        return build_document_result(response["PolicyDocument"])
 
     async def delete(ctx: typer.Context, name: NameArgument, policy: PolicyArgument) -> Result:
         await call_iam(ctx, f"delete_{noun}_policy", **{member: name}, PolicyName=policy)
@@ -73,7 +73,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
 
     example = "alice" if kind == "User" else "reader"
     for command_name, function, summary, example_args in (
-        ("policies", policies, f"List the policies of a {noun}.", ""),
+        ("policies", list_policies, f"List the policies of a {noun}.", ""),
         ("put-policy", put, f"Add or replace a policy of a {noun}.", " payments policy.json"),
         ("show-policy", get, f"Print a policy of a {noun}.", " payments"),
         ("delete-policy", delete, f"Delete a policy of a {noun}.", " payments"),

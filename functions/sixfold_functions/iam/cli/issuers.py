@@ -16,7 +16,7 @@ from sixfold.process import Process
 from sixfold_functions.iam import admin, development_issuer
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
-from sixfold_functions.iam.directory import SINGLE_USE_TAG, issuer_arn
+from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
 from sixfold_functions.iam.topics import topics
 from sixfold_functions.policy import trust_policy
 
@@ -53,7 +53,7 @@ def token(
     Example:  sixfold identity token --sub alice@example.com --claim team=risk --out token.jwt
     """
     jwt = development_issuer.create_token(
-        base.settings(ctx).data_dir,
+        base.get_settings(ctx).data_dir,
         issuer_name,
         subject=subject,
         audience=audience,
@@ -121,7 +121,7 @@ async def create(
         async with base.process(ctx) as process:
             await _create_topics(process)
             await admin.register_issuer(process, url, audiences=audience, jwks=text, tags=tags)
-        response = {"OpenIDConnectProviderArn": issuer_arn(url)}
+        response = {"OpenIDConnectProviderArn": format_issuer_arn(url)}
     return Result(response, f"Tokens of {url} are now accepted.")
 
 
@@ -138,10 +138,10 @@ async def create_local(
     Example:  sixfold issuer create-local
     """
     await _create_topics(process)
-    url = development_issuer.issuer_url(name)
+    url = development_issuer.format_issuer_url(name)
     jwks = development_issuer.create(process.data_dir, name)
     await admin.register_issuer(process, url, audiences=[audience], jwks=jwks)
-    path = development_issuer.key_path(process.data_dir, name)
+    path = development_issuer.get_key_path(process.data_dir, name)
     view = styled("Tokens of [bold]{}[/bold] are now accepted. Anyone with the file {} can create them.", url, path)
     return Result({"name": name, "url": url, "audience": audience, "key": str(path)}, view)
 
@@ -165,8 +165,8 @@ async def show(ctx: typer.Context, url: UrlArgument) -> Result:
 
     Example:  sixfold issuer show https://login.example.com
     """
-    details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=issuer_arn(url))
-    return common.document_result(details)
+    details = await call_iam(ctx, "get_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
+    return common.build_document_result(details)
 
 
 @command(issuer_app)
@@ -175,7 +175,7 @@ async def delete(ctx: typer.Context, url: UrlArgument) -> Result:
 
     Example:  sixfold issuer delete https://login.example.com
     """
-    await call_iam(ctx, "delete_open_id_connect_provider", OpenIDConnectProviderArn=issuer_arn(url))
+    await call_iam(ctx, "delete_open_id_connect_provider", OpenIDConnectProviderArn=format_issuer_arn(url))
     return Result({"Url": url}, f"Tokens of {url} are no longer accepted.")
 
 
@@ -187,7 +187,7 @@ async def add_audience(
 
     Example:  sixfold issuer add-audience https://login.example.com batch
     """
-    arn = issuer_arn(url)
+    arn = format_issuer_arn(url)
     await call_iam(ctx, "add_client_id_to_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience)
     return Result({"Url": url, "ClientID": audience}, f"Tokens of {url} for {audience} are now accepted.")
 
@@ -200,7 +200,7 @@ async def remove_audience(
 
     Example:  sixfold issuer remove-audience https://login.example.com batch
     """
-    arn = issuer_arn(url)
+    arn = format_issuer_arn(url)
     await call_iam(
         ctx, "remove_client_id_from_open_id_connect_provider", OpenIDConnectProviderArn=arn, ClientID=audience
     )

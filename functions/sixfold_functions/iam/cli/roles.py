@@ -52,7 +52,7 @@ def _read_permission_policy(path: Path) -> str:
     return text
 
 
-def _pipeline_trust_policy(repository: str) -> str:
+def _build_pipeline_trust_policy(repository: str) -> str:
     statement = {
         "Effect": "Allow",
         "Principal": {"Service": trust_policy.PIPELINES},
@@ -95,7 +95,7 @@ async def create(
     if for_pipeline is not None:
         if not _REPOSITORY.fullmatch(for_pipeline):  # a wildcard would trust other repositories, too
             raise typer.BadParameter(f"--for-pipeline: expected the name of one repository, found {for_pipeline!r}")
-        trust_text = _pipeline_trust_policy(for_pipeline)
+        trust_text = _build_pipeline_trust_policy(for_pipeline)
     else:
         trust_text = _INSTANCE_TRUST_POLICY if trust is None else common.read_document(trust, "the trust policy")
     policy_text = None if policy is None else _read_permission_policy(policy)
@@ -125,12 +125,12 @@ async def list_roles(ctx: typer.Context) -> Result:
     """
     rows = (await call_iam(ctx, "list_roles"))["Roles"]
     for row in rows:
-        row["Trusts"] = sorted(_trusted_principals(row["AssumeRolePolicyDocument"]))
+        row["Trusts"] = sorted(_list_trusted_principals(row["AssumeRolePolicyDocument"]))
     columns = {"role": "Arn", "session (s)": "MaxSessionDuration", "trusts": "Trusts"}
     return Result(rows, table(rows, columns))
 
 
-def _trusted_principals(policy: dict[str, Any]) -> set[str]:
+def _list_trusted_principals(policy: dict[str, Any]) -> set[str]:
     """Returns the principals that a trust policy names. A deleted user or role appears as its unique id."""
     statements = document.parse(json.dumps(policy))
     return {
@@ -146,7 +146,7 @@ async def show(ctx: typer.Context, name: NameArgument) -> Result:
     """
     role = (await call_iam(ctx, "get_role", RoleName=name))["Role"]
     role["Policies"] = (await call_iam(ctx, "list_role_policies", RoleName=name))["PolicyNames"]
-    return common.document_result(role)
+    return common.build_document_result(role)
 
 
 @command(app)

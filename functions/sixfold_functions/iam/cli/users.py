@@ -50,7 +50,7 @@ async def show(ctx: typer.Context, name: NameArgument) -> Result:
     user = (await call_iam(ctx, "get_user", UserName=name))["User"]
     user["AccessKeys"] = (await call_iam(ctx, "list_access_keys", UserName=name))["AccessKeyMetadata"]
     user["Policies"] = (await call_iam(ctx, "list_user_policies", UserName=name))["PolicyNames"]
-    return common.document_result(user)
+    return common.build_document_result(user)
 
 
 @command(app)

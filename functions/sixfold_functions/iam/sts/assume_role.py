@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import call_condition_keys
-from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, role_arn
+from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, format_role_arn
 from sixfold_functions.iam.sts import oidc, sessions
 from sixfold_functions.policy import condition_keys, document, trust_policy
 from sixfold_functions.policy.document import Principal, Verdict
@@ -69,7 +69,7 @@ def check_session_policies(directory: Directory, session_policies: SessionPolici
         except document.MalformedPolicyError as error:
             raise AwsError("MalformedPolicyDocument", str(error)) from error
     for arn in session_policies.arns:
-        if directory.managed_policy(arn) is None:
+        if directory.find_managed_policy(arn) is None:
             raise AwsError(
                 "ValidationError", f"The policy {arn[:128]} does not exist; expected a managed policy of the account"
             )
@@ -103,11 +103,11 @@ class AssumedRole(NamedTuple):
     role: Role
 
 
-def role_name(arn: str) -> str:
+def parse_role_name(arn: str) -> str:
     """Returns the name in a role's ARN. Raises AwsError (ValidationError)."""
     name = arn.removeprefix(ROLE_ARN_PREFIX).rpartition("/")[2]
     if not arn.startswith(ROLE_ARN_PREFIX) or not name:
-        raise AwsError("ValidationError", f"{arn[:128]} is invalid; expected {role_arn('NAME')}")
+        raise AwsError("ValidationError", f"{arn[:128]} is invalid; expected {format_role_arn('NAME')}")
     return name
 
 
@@ -118,7 +118,7 @@ def parse_web_identity_call(
     arn = parameters["RoleArn"]
     return WebIdentityRequest(
         arn,
-        role_name(arn),
+        parse_role_name(arn),
         parameters["RoleSessionName"],
         parameters["WebIdentityToken"],
         parameters.get("DurationSeconds", SESSION_S_DEFAULT),
@@ -167,7 +167,7 @@ def assume_with_web_identity(
 
 def is_trusted(role: Role, identity: oidc.Identity, call: WebIdentityRequest, now_s: float) -> bool:
     """Returns whether the role's trust policy accepts the web identity."""
-    prefix = trust_policy.issuer_key(identity.issuer)
+    prefix = trust_policy.to_issuer_key(identity.issuer)
     context = {f"{prefix}:{claim}": values for claim, values in identity.claims.items()}
     context[f"{prefix}:aud"] = (identity.audience,)
     context |= call_condition_keys(now_s, call.source_ip, call.region, by_tls=call.by_tls)
@@ -250,18 +250,20 @@ def parse_request(parameters: Mapping[str, Any]) -> AssumeRoleRequest:
     )
 
 
-def session_caller(directory: Directory, session: sessions.Session, now_s: float) -> AssumeRoleCaller:
+def build_session_caller(directory: Directory, session: sessions.Session, now_s: float) -> AssumeRoleCaller:
     """Describes the owner of `session` as the caller of AssumeRole."""
     return AssumeRoleCaller(
-        authorization.session_arn(session),
-        tuple(Principal("AWS", arn) for arn in authorization.arns(session)),
+        authorization.format_session_arn(session),
+        tuple(Principal("AWS", arn) for arn in authorization.list_arns(session)),
         lambda action, resource, context: authorization.permits(directory, session, action, resource, context, now_s),
-        authorization.principal_context(directory, session, now_s),
+        authorization.build_principal_context(directory, session, now_s),
         session,
     )
 
 
-def service_caller(name: str, now_s: float, *, by_tls: bool, source_arn: str = "", ref: str = "") -> AssumeRoleCaller:
+def build_service_caller(
+    name: str, now_s: float, *, by_tls: bool, source_arn: str = "", ref: str = ""
+) -> AssumeRoleCaller:
     """Describes a service as the caller of AssumeRole, for example `ec2.amazonaws.com`.
 
     `source_arn` is the ARN of the instance or pipeline for which the service acts. `ref` is the branch, tag or pull
@@ -286,7 +288,7 @@ def assume(
     """Returns the session that an AssumeRole call opens at `now_s`. Raises AwsError with AWS's codes."""
     if _OTHER_ACCOUNT.match(call.role_arn):
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
-    role = directory.roles.get(role_name(call.role_arn))
+    role = directory.roles.get(parse_role_name(call.role_arn))
     federated = caller.session is not None and caller.session.kind == sessions.FEDERATED
     if federated or role is None or role.arn != call.role_arn or not _is_allowed(role, caller, call):
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
@@ -301,7 +303,7 @@ def assume(
             "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining",
         )
     check_session_policies(directory, call.session_policies)
-    inherited = inherited_tags(caller.session)
+    inherited = get_inherited_tags(caller.session)
     return sessions.Session(
         access_key_id=access_key_id,
         kind=sessions.ROLE,
@@ -313,20 +315,20 @@ def assume(
         path=role.event.path,
         policies=call.session_policies.policies,
         policy_arns=call.session_policies.arns,
-        source_identity=_source_identity(caller.session, call),
+        source_identity=_resolve_source_identity(caller.session, call),
         issued_at_s=int(now_s),
         expires_at_s=int(now_s) + call.duration_s,
     )
 
 
-def inherited_tags(session: sessions.Session | None) -> dict[str, tuple[str, ...]]:
+def get_inherited_tags(session: sessions.Session | None) -> dict[str, tuple[str, ...]]:
     """Returns the tags that a session passes on to the sessions that it opens."""
     if session is None or session.kind != sessions.ROLE:
         return {}
     return {name: tuple(session.tags[name]) for name in session.transitive if name in session.tags}
 
 
-def _source_identity(session: sessions.Session | None, call: AssumeRoleRequest) -> str:
+def _resolve_source_identity(session: sessions.Session | None, call: AssumeRoleRequest) -> str:
     """Returns the source identity of the new session.
 
     It cannot be changed within a chain of roles; raises AwsError if the call tries to.
@@ -338,7 +340,7 @@ def _source_identity(session: sessions.Session | None, call: AssumeRoleRequest) 
 
 
 def _is_allowed(role: Role, caller: AssumeRoleCaller, call: AssumeRoleRequest) -> bool:
-    inherited = {condition_keys.fold(name): name for name in inherited_tags(caller.session)}
+    inherited = {condition_keys.fold(name): name for name in get_inherited_tags(caller.session)}
     for name in call.tags:
         if condition_keys.fold(name) in inherited:
             raise AwsError(
@@ -350,9 +352,9 @@ def _is_allowed(role: Role, caller: AssumeRoleCaller, call: AssumeRoleRequest) -
     # Inherited tags need the same permission as tags in the call.
     if call.tags or inherited:
         actions.append(trust_policy.TAG)
-    if _source_identity(caller.session, call):
+    if _resolve_source_identity(caller.session, call):
         actions.append(trust_policy.SOURCE_IDENTITY)
-    context = _context(role, call)
+    context = _build_context(role, call)
     for action in actions:
         if not is_permitted(role, caller, action, context):
             if action is trust_policy.ASSUME:
@@ -379,7 +381,7 @@ def is_permitted(role: Role, caller: AssumeRoleCaller, action: str, context: Map
     return not account.denied and (direct.allowed or (account.allowed and identity_verdict.allowed))
 
 
-def _context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
+def _build_context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in call.tags.items()
     }
@@ -397,7 +399,7 @@ def _context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, ...]]:
     return context
 
 
-def credential_duration_s(session: sessions.Session, operation: str, requested_s: int | None) -> int:
+def compute_credential_duration_s(session: sessions.Session, operation: str, requested_s: int | None) -> int:
     """Returns the duration of a session that GetSessionToken or GetFederationToken opens.
 
     Raises AwsError if `requested_s` is too long, or if a caller other than the operator uses session credentials.
@@ -413,11 +415,11 @@ def credential_duration_s(session: sessions.Session, operation: str, requested_s
     return duration_s
 
 
-def session_token(
+def open_token_session(
     session: sessions.Session, duration_s: int | None, access_key_id: str, now_s: float
 ) -> sessions.Session:
     """Returns the session that GetSessionToken opens. Raises AwsError."""
-    session_s = credential_duration_s(session, "GetSessionToken", duration_s)
+    session_s = compute_credential_duration_s(session, "GetSessionToken", duration_s)
     return sessions.Session(
         access_key_id=access_key_id,
         kind=session.kind,
@@ -450,9 +452,9 @@ def federate(
     directory: Directory, session: sessions.Session, parameters: Mapping[str, Any], access_key_id: str, now_s: float
 ) -> sessions.Session:
     """Returns the session that a GetFederationToken call opens at `now_s`. Raises AwsError with AWS's codes."""
-    duration_s = credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
+    duration_s = compute_credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
     session_policies, tags = parse_session_policies(parameters), parse_tags(parameters)
-    caller = session_caller(directory, session, now_s)
+    caller = build_session_caller(directory, session, now_s)
     resource = f"arn:aws:sts::{ACCOUNT}:federated-user/{parameters['Name']}"
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in tags.items()

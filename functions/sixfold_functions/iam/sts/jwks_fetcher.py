@@ -104,7 +104,7 @@ class JwksClient:
     async def _fetch(self, url: str) -> tuple[oidc.KeySet, float]:
         import httpx  # most systems have no such issuer, and need not load it
 
-        if problem := directory.issuer_url_problem(url):
+        if problem := directory.find_issuer_url_problem(url):
             raise FetchError(problem)
         verify: ssl.SSLContext | bool = self._verify or True
         try:
@@ -136,14 +136,14 @@ def keys_url(issuer: str, text: str) -> str:
     if not isinstance(document, dict) or document.get("issuer") != issuer:
         raise FetchError(f"the discovery document does not belong to {issuer}")
     jwks_uri = document.get("jwks_uri")
-    if not isinstance(jwks_uri, str) or _origin(jwks_uri) != _origin(issuer) or "#" in jwks_uri:
+    if not isinstance(jwks_uri, str) or _parse_origin(jwks_uri) != _parse_origin(issuer) or "#" in jwks_uri:
         raise FetchError(
             f"jwks_uri is {str(jwks_uri)[:256]!r}, expected a URL on the issuer's own host; register the issuer with its keys"
         )
     return jwks_uri
 
 
-def _origin(url: str) -> tuple[str, str | None, int | None] | None:
+def _parse_origin(url: str) -> tuple[str, str | None, int | None] | None:
     try:
         parts = urlsplit(url)
         port = parts.port or {"https": 443, "http": 80}.get(parts.scheme)

@@ -240,7 +240,7 @@ def _decode(segment: str) -> bytes:
 
 
 def _parse_object(data: bytes, part: str) -> dict[str, Any]:
-    def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         members = dict(pairs)
         if len(members) != len(pairs):
             raise ValueError("duplicate name")
@@ -261,7 +261,7 @@ def _parse_object(data: bytes, part: str) -> dict[str, Any]:
     try:
         value = json.loads(
             data.decode(),
-            object_pairs_hook=unique,
+            object_pairs_hook=reject_duplicates,
             parse_constant=reject,
             parse_int=parse_number,
             parse_float=parse_number,
@@ -307,7 +307,11 @@ def verify_signature(signed: Jws, key_set: KeySet) -> None:
 
 
 def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> Identity:
-    expires, issued, earliest = _date(payload, "exp"), _date(payload, "iat"), _date(payload, "nbf", required=False)
+    expires, issued, earliest = (
+        _parse_date(payload, "exp"),
+        _parse_date(payload, "iat"),
+        _parse_date(payload, "nbf", required=False),
+    )
     if now_s >= expires + LEEWAY_S:
         raise AwsError(
             "ExpiredTokenException", f"Token expired: current date/time {int(now_s)} is after {int(expires)}"
@@ -324,16 +328,16 @@ def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> 
         raise _invalid_token_error(
             f"The token has the claims {names_text}, which differ only in case; policies cannot distinguish them"
         )
-    audience = _audience(issuer.audiences, payload.get("aud"))
+    audience = _match_audience(issuer.audiences, payload.get("aud"))
     subject = payload.get("sub")
     if not isinstance(subject, str) or not 0 < len(subject) <= TEXT_CHARS_MAX:
         raise _invalid_token_error(f"The token has no sub with 1 to {TEXT_CHARS_MAX} characters")
     jti = payload.get("jti")
     once = (jti if isinstance(jti, str) else "") if issuer.once else None
-    return Identity(issuer.url, subject, audience, _claims(payload), once)
+    return Identity(issuer.url, subject, audience, _extract_claims(payload), once)
 
 
-def _date(payload: Mapping[str, Any], name: str, *, required: bool = True) -> float:
+def _parse_date(payload: Mapping[str, Any], name: str, *, required: bool = True) -> float:
     value = payload.get(name)
     if value is None and not required:
         return 0.0
@@ -342,7 +346,7 @@ def _date(payload: Mapping[str, Any], name: str, *, required: bool = True) -> fl
     return value
 
 
-def _audience(allowed: Sequence[str], claim: Any) -> str:
+def _match_audience(allowed: Sequence[str], claim: Any) -> str:
     audiences = claim if isinstance(claim, list) else [claim]
     for audience in audiences:
         if isinstance(audience, str) and audience in allowed:
@@ -350,11 +354,11 @@ def _audience(allowed: Sequence[str], claim: Any) -> str:
     raise _invalid_token_error("Incorrect token audience")
 
 
-def _claims(payload: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+def _extract_claims(payload: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     claims: dict[str, tuple[str, ...]] = {}
     for name, value in payload.items():
         values = value if isinstance(value, list) else [value]
-        texts = tuple(_text(element) for element in values if isinstance(element, str | int | float))
+        texts = tuple(_to_text(element) for element in values if isinstance(element, str | int | float))
         if name in _REGISTERED or not texts or len(texts) != len(values):
             continue
         if len(name) > TEXT_CHARS_MAX or any(len(text) > TEXT_CHARS_MAX for text in texts) or len(texts) > TAGS_MAX:
@@ -367,5 +371,5 @@ def _claims(payload: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
     return claims
 
 
-def _text(value: str | int | float) -> str:
+def _to_text(value: str | int | float) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)

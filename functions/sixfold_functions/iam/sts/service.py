@@ -45,7 +45,7 @@ class TokenReplayCache:
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
         self._publisher = Publisher(process.require_bus(), source="/identity/once", clock=process.clock)
-        self._follower = process.topic_view(TokenUsed.__event__.topic, self._apply)
+        self._follower = process.create_topic_view(TokenUsed.__event__.topic, self._apply)
         self._first_uses: dict[str, TokenUsed] = {}
 
     async def use(self, issuer: str, token_id: str, call_id: str) -> None:
@@ -114,28 +114,28 @@ class StsService:
 
     async def get_caller_identity(self, call: Call) -> Mapping[str, Any]:
         """Handles GetCallerIdentity, which every caller may use. Raises AwsError."""
-        session = self._caller(call)
+        session = self._get_caller(call)
         await self._recorder.record_call(call, session)
         return {
-            "UserId": authorization.user_id(session),
+            "UserId": authorization.format_user_id(session),
             "Account": ACCOUNT,
-            "Arn": authorization.session_arn(session),
+            "Arn": authorization.format_session_arn(session),
         }
 
     async def get_access_key_info(self, call: Call) -> Mapping[str, Any]:
         """Handles GetAccessKeyInfo, which every caller may use. Raises AwsError."""
         await self._recorder.record_call(
-            call, self._caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]}
+            call, self._get_caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]}
         )
         return {"Account": ACCOUNT}
 
     async def assume_role(self, call: Call) -> Mapping[str, Any]:
         """Handles AssumeRole. Raises AwsError."""
-        session = self._caller(call)
+        session = self._get_caller(call)
         now_s = self._process.clock.now()
 
         def decide(directory: Directory, request: assume_role.AssumeRoleRequest, new_id: str) -> sessions.Session:
-            caller = assume_role.session_caller(directory, session, now_s)
+            caller = assume_role.build_session_caller(directory, session, now_s)
             return assume_role.assume(directory, caller, request, new_id, now_s)
 
         new_session, credentials = await self._issue(
@@ -145,41 +145,44 @@ class StsService:
         )
         response: dict[str, Any] = {
             "AssumedRoleUser": {
-                "Arn": authorization.session_arn(new_session),
-                "AssumedRoleId": authorization.user_id(new_session),
+                "Arn": authorization.format_session_arn(new_session),
+                "AssumedRoleId": authorization.format_user_id(new_session),
             },
             "Credentials": _format_credentials(credentials),
         }
         if new_session.tags or new_session.policies or new_session.policy_arns:
-            response["PackedPolicySize"] = _packed_size(credentials)
+            response["PackedPolicySize"] = _compute_packed_size(credentials)
         return response | ({"SourceIdentity": new_session.source_identity} if new_session.source_identity else {})
 
     async def get_session_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetSessionToken. Raises AwsError."""
-        session, now_s = self._caller(call), self._process.clock.now()
+        session, now_s = self._get_caller(call), self._process.clock.now()
         duration_s = call.parameters.get("DurationSeconds")
         if call.parameters.get("SerialNumber") or call.parameters.get("TokenCode"):
             rejection = AwsError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
             await self._recorder.record_call(call, session, rejection=rejection)
             raise rejection
         _, credentials = await self._issue(
-            call, session, lambda _, new_id: assume_role.session_token(session, duration_s, new_id, now_s)
+            call, session, lambda _, new_id: assume_role.open_token_session(session, duration_s, new_id, now_s)
         )
         return {"Credentials": _format_credentials(credentials)}
 
     async def get_federation_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetFederationToken. Raises AwsError."""
-        session, now_s = self._caller(call), self._process.clock.now()
+        session, now_s = self._get_caller(call), self._process.clock.now()
         new_session, credentials = await self._issue(
             call,
             session,
             lambda directory, new_id: assume_role.federate(directory, session, call.parameters, new_id, now_s),
         )
-        user = {"FederatedUserId": authorization.user_id(new_session), "Arn": authorization.session_arn(new_session)}
+        user = {
+            "FederatedUserId": authorization.format_user_id(new_session),
+            "Arn": authorization.format_session_arn(new_session),
+        }
         return {
             "Credentials": _format_credentials(credentials),
             "FederatedUser": user,
-            "PackedPolicySize": _packed_size(credentials),
+            "PackedPolicySize": _compute_packed_size(credentials),
         }
 
     async def _issue(
@@ -189,9 +192,9 @@ class StsService:
 
         `session` is the caller's session. The callback `decide` returns the new session.
         """
-        resource = str(call.parameters.get("RoleArn", authorization.session_arn(session)))
+        resource = str(call.parameters.get("RoleArn", authorization.format_session_arn(session)))
         try:
-            keys, new_id = await self._keys(), sessions.access_key_id(self._entropy)
+            keys, new_id = await self._keys(), sessions.generate_access_key_id(self._entropy)
             try:
                 new_session = decide(await read_directory(self._process, age_s_max=FRESH_S), new_id)
             except AwsError:
@@ -206,7 +209,7 @@ class StsService:
         await self._recorder.record_call(call, session, resource=resource, issued=new_session)
         return new_session, credentials
 
-    def _caller(self, call: Call) -> sessions.Session:
+    def _get_caller(self, call: Call) -> sessions.Session:
         return get_caller_session(call, int(self._process.clock.now()))
 
     async def close(self) -> None:
@@ -230,11 +233,11 @@ class StsService:
         await self._record_call(call, assumed)
         return _build_response(assumed, credentials)
 
-    async def operator_session(self, name: str) -> sessions.Credentials:
+    async def create_operator_session(self, name: str) -> sessions.Credentials:
         """Creates credentials for the operator, whom the gateway has authenticated. Raises AwsError."""
         now_s = int(self._process.clock.now())
         session = sessions.Session(
-            access_key_id=sessions.access_key_id(self._entropy),
+            access_key_id=sessions.generate_access_key_id(self._entropy),
             kind=sessions.ROOT,
             role="",
             name=name,
@@ -245,7 +248,7 @@ class StsService:
             call_id=str(uuid.uuid4()),
             action="GetSessionToken",
             principal="operator",
-            resource=authorization.session_arn(session),
+            resource=authorization.format_session_arn(session),
             session_name=name,
             called_at_ms=self._now_ms(),
         )
@@ -285,7 +288,7 @@ class StsService:
         request = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.is_tls)
         fetcher = await self._process.resources.get(open_fetcher)
         await self._keys()
-        new_id = sessions.access_key_id(self._entropy)
+        new_id = sessions.generate_access_key_id(self._entropy)
 
         async def decide(directory: Directory) -> AssumedRole:
             issuers = await fetcher.with_keys(directory.issuers, oidc.parse_token(request.web_identity_token))
@@ -305,7 +308,7 @@ class StsService:
 
 
 def _build_call_record(call: Call, result: AssumedRole | AwsError, now_ms: int) -> IamCallRecorded:
-    def text(name: str) -> str:
+    def get_text(name: str) -> str:
         return str(call.parameters.get(name, ""))[:256]
 
     if isinstance(result, AssumedRole):
@@ -325,16 +328,16 @@ def _build_call_record(call: Call, result: AssumedRole | AwsError, now_ms: int) 
         call_id=call.request_id,
         action=call.operation,
         principal="",
-        resource=text("RoleArn"),
-        session_name=text("RoleSessionName"),
-        issuer=_claimed_issuer(call.parameters.get("WebIdentityToken", "")),
+        resource=get_text("RoleArn"),
+        session_name=get_text("RoleSessionName"),
+        issuer=_parse_claimed_issuer(call.parameters.get("WebIdentityToken", "")),
         error_code=result.code,
         error_message=result.message,
         called_at_ms=now_ms,
     )
 
 
-def _claimed_issuer(text: str) -> str:
+def _parse_claimed_issuer(text: str) -> str:
     try:
         return oidc.parse_token(text).issuer[:256]
     except AwsError:
@@ -348,14 +351,14 @@ def _build_response(assumed: AssumedRole, credentials: sessions.Credentials) -> 
         "Audience": identity.audience,
         "Provider": identity.issuer,
         "AssumedRoleUser": {
-            "Arn": authorization.session_arn(session),
-            "AssumedRoleId": authorization.user_id(session),
+            "Arn": authorization.format_session_arn(session),
+            "AssumedRoleId": authorization.format_user_id(session),
         },
         "Credentials": _format_credentials(credentials),
     }
 
 
-def _packed_size(credentials: sessions.Credentials) -> int:
+def _compute_packed_size(credentials: sessions.Credentials) -> int:
     """Returns AWS's PackedPolicySize: the length of the session token as a percentage of the maximum length."""
     return 100 * len(credentials.session_token) // sessions.TOKEN_CHARS_MAX
 

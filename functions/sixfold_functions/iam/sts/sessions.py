@@ -111,7 +111,7 @@ def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
     plaintext = msgspec.json.encode(session)
     salt, iv = entropy(16), entropy(12)
     header = bytes([_VERSION]) + salt + iv
-    sealed = header + AESGCM(_token_key(keys, salt)).encrypt(iv, plaintext, _LABEL + header)
+    sealed = header + AESGCM(_derive_token_key(keys, salt)).encrypt(iv, plaintext, _LABEL + header)
     token = base64.urlsafe_b64encode(sealed).rstrip(b"=").decode()
     if len(token) > TOKEN_CHARS_MAX:
         raise AwsError(
@@ -127,7 +127,7 @@ def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
     )
 
 
-def access_key_id(entropy: Entropy, kind: str = SESSION_KEY_PREFIX) -> str:
+def generate_access_key_id(entropy: Entropy, kind: str = SESSION_KEY_PREFIX) -> str:
     """Creates a random access key id as AWS does: the prefix `kind` (ASIA or AKIA) and sixteen base32 characters."""
     return kind + base64.b32encode(entropy(10)).decode()
 
@@ -154,7 +154,7 @@ def check_time(session: Session, now_s: float) -> None:
         raise AwsError("ExpiredTokenException", "The security token included in the request is expired")
 
 
-def _token_key(keys: SessionKeys, salt: bytes) -> bytes:
+def _derive_token_key(keys: SessionKeys, salt: bytes) -> bytes:
     # Use a separate key per token: with one key, random 96-bit nonces would be limited to about 2^32 tokens (AES-GCM).
     return hmac.digest(keys.session, _LABEL + b"\0" + salt, hashlib.sha256)
 
@@ -171,7 +171,7 @@ def _unseal(keys: SessionKeys, token: str) -> Session | None:
             or base64.urlsafe_b64encode(sealed).rstrip(b"=") != token.encode()
         ):
             return None
-        plaintext = AESGCM(_token_key(keys, salt)).decrypt(iv, body, _LABEL + header)
+        plaintext = AESGCM(_derive_token_key(keys, salt)).decrypt(iv, body, _LABEL + header)
         return msgspec.json.decode(plaintext, type=Session)
     except (binascii.Error, InvalidTag, ValueError, msgspec.MsgspecError):
         return None

@@ -25,6 +25,6 @@ def derive_event_id(ctx: Context, number: int = 0) -> str:
     The id is the same for each delivery of the event, so readers can detect duplicates after a crash.
     """
     record = ctx.record
-    return cloudevents.deterministic_id(
-        "kms.audit", cloudevents.source_key(record.topic, record.partition, record.offset), number
+    return cloudevents.derive_event_id(
+        "kms.audit", cloudevents.build_source_key(record.topic, record.partition, record.offset), number
     )

@@ -240,7 +240,7 @@ def group_by_chain(entries: Iterable[AuditRecordAppended]) -> dict[str, list[Aud
 
 def hash_leaf(entry: AuditRecordAppended) -> bytes:
     """Returns the hash of an audit entry as a leaf of the Merkle tree."""
-    return merkle.leaf_hash(entry.record.encode())
+    return merkle.hash_leaf(entry.record.encode())
 
 
 def check(

@@ -69,7 +69,7 @@ async def key(ctx: typer.Context) -> Result:
 
     Example:  sixfold audit key > audit.key
     """
-    verifier = derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier
+    verifier = derive_signer(root_key.open_root(base.get_settings(ctx).data_dir)).verifier
     data = {"name": verifier.name, "key_hash": verifier.key_hash.hex(), "key": str(verifier)}
     return Result(data, Verbatim(f"{verifier}\n"))
 
@@ -208,7 +208,7 @@ def tail(
         entries = collections.deque[AuditRecordAppended](maxlen=limit)
         async with base.process(ctx) as process:
             await process.require_bus().create_topics(topics)
-            follower = process.topic_view(AUDIT_TOPIC, lambda event: entries.extend(unpack_entries(event)))
+            follower = process.create_topic_view(AUDIT_TOPIC, lambda event: entries.extend(unpack_entries(event)))
             try:
                 await follower.catch_up()
                 entries = collections.deque(entries)  # the limit does not apply to new records
@@ -391,7 +391,7 @@ def load_verifiers(ctx: typer.Context, path: Path | None) -> tuple[Verifier, ...
     """
     if path is None:
         try:
-            return (derive_signer(root_key.open_root(base.settings(ctx).data_dir)).verifier,)
+            return (derive_signer(root_key.open_root(base.get_settings(ctx).data_dir)).verifier,)
         except root_key.RootKeyError as error:
             raise errors.UsageError(f"there is no verifier key: {error}; specify a file with --key") from error
     try:

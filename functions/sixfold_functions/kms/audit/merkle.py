@@ -16,12 +16,12 @@ HASH_BYTES = 32
 EMPTY_ROOT = hashlib.sha256(b"").digest()
 
 
-def leaf_hash(data: bytes) -> bytes:
+def hash_leaf(data: bytes) -> bytes:
     """Returns the hash of a leaf."""
     return hashlib.sha256(b"\0" + data).digest()
 
 
-def node_hash(left: bytes, right: bytes) -> bytes:
+def hash_node(left: bytes, right: bytes) -> bytes:
     """Returns the hash of a node with two children."""
     return hashlib.sha256(b"\1" + left + right).digest()
 
@@ -38,7 +38,7 @@ class Frontier(NamedTuple):
         hashes, size = [*self.hashes, leaf], self.size
         while size & 1:
             right = hashes.pop()
-            hashes.append(node_hash(hashes.pop(), right))
+            hashes.append(hash_node(hashes.pop(), right))
             size >>= 1
         return Frontier(self.size + 1, tuple(hashes))
 
@@ -49,7 +49,7 @@ class Frontier(NamedTuple):
             return EMPTY_ROOT
         root = self.hashes[-1]
         for left in reversed(self.hashes[:-1]):
-            root = node_hash(left, root)
+            root = hash_node(left, root)
         return root
 
 
@@ -86,11 +86,11 @@ def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes],
         if last == 0:
             return False
         if position & 1 or position == last:
-            computed = node_hash(sibling, computed)
+            computed = hash_node(sibling, computed)
             while not position & 1 and position:
                 position, last = position >> 1, last >> 1
         else:
-            computed = node_hash(computed, sibling)
+            computed = hash_node(computed, sibling)
         position, last = position >> 1, last >> 1
     return last == 0 and computed == expected
 
@@ -138,11 +138,11 @@ def verify_consistency(first: int, first_root: bytes, second: int, second_root: 
         if last == 0:
             return False
         if position & 1 or position == last:
-            old, new = node_hash(sibling, old), node_hash(sibling, new)
+            old, new = hash_node(sibling, old), hash_node(sibling, new)
             while not position & 1 and position:
                 position, last = position >> 1, last >> 1
         else:
-            new = node_hash(new, sibling)
+            new = hash_node(new, sibling)
         position, last = position >> 1, last >> 1
     return last == 0 and old == first_root and new == second_root
 

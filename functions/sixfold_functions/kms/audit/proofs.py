@@ -144,7 +144,7 @@ def check(
     except checkpoints.NoteError as error:
         raise ProofError(f"its checkpoint: {error}") from error
     record, tree = _parse_record(proof.record), signed.checkpoint
-    leaf = merkle.leaf_hash(proof.record.encode("utf-8", "surrogatepass"))
+    leaf = merkle.hash_leaf(proof.record.encode("utf-8", "surrogatepass"))
     if not merkle.verify_inclusion(leaf, proof.index, tree.size, _decode_hashes(proof.path), tree.root):
         raise ProofError(f"its path does not match the record and the checkpoint with {tree.size} entries")
     older = [verified.checkpoint for verified in saved if verified.chain == signed.chain]

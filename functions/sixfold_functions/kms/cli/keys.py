@@ -62,8 +62,8 @@ async def status(process: Process) -> Result:
     """
     root_status = get_status(process.data_dir)
     store = await _load_key_store(process)
-    key_count = sum(len(region.keys) for region in store.regions())
-    alias_count = sum(len(region.aliases) for region in store.regions())
+    key_count = sum(len(region.keys) for region in store.list_regions())
+    alias_count = sum(len(region.aliases) for region in store.list_regions())
     data = {"root": root_status, "irrecoverable_after_h": epochs.BOUND_HOURS, "keys": key_count, "aliases": alias_count}
     if root_status.problem:
         return Result(data, styled("[red]not usable[/red]: {}", root_status.problem), exit_code=1)
@@ -113,7 +113,7 @@ async def keys(process: Process) -> Result:
     store = await _load_key_store(process)
     rows: list[dict[str, Any]] = [
         {
-            "arn": key_store.key_arn(key),
+            "arn": key_store.format_key_arn(key),
             "aliases": list(region.list_aliases(key.key_id)),
             "spec": key.spec,
             "usage": key.usage,
@@ -121,7 +121,7 @@ async def keys(process: Process) -> Result:
             "description": key.description,
             "created": _format_time(key.created_at_ms),
         }
-        for region in store.regions()
+        for region in store.list_regions()
         for key in region.keys.values()
     ]
     columns = {"key": "arn", "aliases": "aliases", "spec": "spec", "state": "state", "created": "created"}
@@ -203,17 +203,17 @@ async def _kms(
         raise errors.UsageError("--role and --token-file must be used together: the token is needed to assume the role")
     import httpx
 
-    from sixfold_functions.iam.client import assume_role, operator_credentials
+    from sixfold_functions.iam.client import assume_role, fetch_operator_credentials
     from sixfold_functions.kms import client
 
-    async with await base.gateway_client(ctx) as gateway:
+    async with await base.open_gateway_client(ctx) as gateway:
         if role and token_file:
             token = _read_token(token_file)
             # Do not send the operator's credential: the token must be sufficient.
             async with httpx.AsyncClient(base_url=gateway.base_url, trust_env=False, timeout=30) as http:
                 credentials = await assume_role(http, role=role, token=token, duration_s=900)
         else:
-            credentials = await operator_credentials(gateway)
+            credentials = await fetch_operator_credentials(gateway)
     async with base.process(ctx) as process, client.KmsClient(process.require_bus(), credentials, region=region) as kms:
         yield kms
 

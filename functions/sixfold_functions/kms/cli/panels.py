@@ -38,7 +38,7 @@ async def _call_if_allowed(view: View, region: str, operation: str, **parameters
 async def _show(view: View) -> Page:
     engine = await view.process.resources.get(open_engine)
     await engine.catch_up(0.0)
-    regions = sorted(key_region.name for key_region in engine.key_store.regions()) or [key_store.REGION]
+    regions = sorted(key_region.name for key_region in engine.key_store.list_regions()) or [key_store.REGION]
     region = view.query.get("region", regions[0])
     if region not in regions:
         raise AwsError("NotFoundException", f"expected a region with keys, found {region[:64]!r}")

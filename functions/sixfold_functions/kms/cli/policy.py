@@ -22,7 +22,7 @@ from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.condition_keys import canonical_name
+from sixfold_functions.policy.condition_keys import to_canonical_name
 from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, parse_permission_policy
 from sixfold_functions.policy.explain import Finding
 from sixfold_functions.root_key.file_format import DomainKeys
@@ -67,11 +67,11 @@ def explain_call(
     a real request would have. Raises InvalidEntryError, or AwsError if the resource is invalid.
     """
     session = session.with_call_context("", region, by_tls=False)
-    caller_arn = identity.session_arn(session)
+    caller_arn = identity.format_session_arn(session)
     service, _, operation = action.partition(":")
     is_alias_operation = operation in ALIAS_OPERATIONS and "alias/" in resource
     if is_alias_operation and not resource.startswith("arn:"):
-        resource = key_store.arn_prefix(region) + resource
+        resource = key_store.format_arn_prefix(region) + resource
     if service != "kms" or resource == "*" or is_alias_operation:
         identity_explanation = identity.explain(directory, session, action, resource, context, now_s)
         return Explanation(
@@ -94,15 +94,15 @@ def explain_call(
         permits=lambda action, resource, request_context: identity.permits(
             directory, session, action, resource, {**request_context, **context}, now_s, is_simulation=True
         ),
-        context={**identity.principal_context(directory, session, now_s), **context},
-        names=identity.arns(session),
+        context={**identity.build_principal_context(directory, session, now_s), **context},
+        names=identity.list_arns(session),
         unique_id=session.principal_id,
     )
     parameters = {"EncryptionContext": dict(pairs), "KeyId": resource}
     call = Call(
         operation,
         parameters,
-        store.region(region),
+        store.get_region(region),
         caller,
         OperationContext(store, EMPTY_DOMAIN_KEYS, bytes, 0, asymmetric.PrivateKeyCache()),
     )
@@ -130,7 +130,9 @@ def explain_call(
         *key_findings,
         *(Finding("grant", grant.grant_id, "Allow", True) for grant in grants),
     ]
-    missing = sorted({*identity_explanation.missing, *policy_explain.missing_keys([("key policy", policy)], request)})
+    missing = sorted(
+        {*identity_explanation.missing, *policy_explain.find_missing_keys([("key policy", policy)], request)}
+    )
     by_policy = authorization.is_allowed_by_policy(call, lookup, operation)
     denied = caller.permits(action, lookup.arn, request_context).denied or any(
         finding.applies and finding.effect == "Deny" for finding in key_findings
@@ -222,7 +224,7 @@ async def explain(
             session,
             action,
             resource,
-            {canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
+            {to_canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
             _parse_pairs("--context", context),
             region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
             now_s=now_s,

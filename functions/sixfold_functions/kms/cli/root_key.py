@@ -59,7 +59,7 @@ async def init(
     Example:  sixfold kms init --seal passphrase
     """
     kind = KeyFileSeal.kind if key_file else kind
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     with root_key.lock_file(data_dir):
         root_key.reject_existing(data_dir)
         seal = _create_seal(kind, passphrase_file, (module, token, pin_file), credential)
@@ -76,7 +76,7 @@ async def unseal(ctx: typer.Context, passphrase_file: PassphraseOption = None, p
 
     Example:  sixfold kms unseal --passphrase-file passphrase.txt
     """
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     document = root_key.load(data_dir)
     kind = document.seal.kind
     secret = root_key.unseal_secret(data_dir, include_stored=False)
@@ -88,8 +88,8 @@ async def unseal(ctx: typer.Context, passphrase_file: PassphraseOption = None, p
     if kind != CredentialSeal.kind or secret.credentials is not None:
         document.decrypt(secret)
     if kind in INTERACTIVE_KINDS:
-        unseal_secrets.put(data_dir, document.seal.shared_secret())
-    unseal_secrets.marker_path(data_dir).unlink(missing_ok=True)
+        unseal_secrets.put(data_dir, document.seal.get_shared_secret())
+    unseal_secrets.get_marker_path(data_dir).unlink(missing_ok=True)
     return Result({"sealed": False}, "The system is unsealed.")
 
 
@@ -102,8 +102,8 @@ async def seal(ctx: typer.Context) -> Result:
 
     Example:  sixfold kms seal
     """
-    data_dir = base.settings(ctx).data_dir
-    marker = unseal_secrets.marker_path(data_dir)
+    data_dir = base.get_settings(ctx).data_dir
+    marker = unseal_secrets.get_marker_path(data_dir)
     private_files.make_directory(marker.parent)
     private_files.write_new(marker, b"")
     unseal_secrets.drop(data_dir)
@@ -129,7 +129,7 @@ async def rotate_root(
 
     Example:  sixfold kms rotate-root --seal passphrase
     """
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     with root_key.lock_file(data_dir):
         document = root_key.load(data_dir)
         root = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
@@ -145,13 +145,13 @@ async def rotate_root(
         else:
             token_options = parameters.get("module", ""), parameters.get("token", ""), pin_file
             new_seal = _create_seal(new_kind, passphrase_file, token_options, parameters.get("name", NAME))
-        if isinstance(old, CredentialSeal) and new_seal.shared_secret() == old.shared_secret():
+        if isinstance(old, CredentialSeal) and new_seal.get_shared_secret() == old.get_shared_secret():
             raise errors.UsageError("that credential has the current root key; a rotation needs a new key")
         now_ms = clocks.now_ms(clocks.SystemClock())
         new_root, header = epochs.rotate_root(data_dir, root, document.clear, now_ms, os.urandom)
         root_key.reseal(data_dir, new_root, header, new_seal)
         if new_seal.kind in INTERACTIVE_KINDS:
-            unseal_secrets.put(data_dir, new_seal.shared_secret())
+            unseal_secrets.put(data_dir, new_seal.get_shared_secret())
         else:
             unseal_secrets.drop(data_dir)
         if isinstance(old, TokenSeal):

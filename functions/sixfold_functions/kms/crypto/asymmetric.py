@@ -62,10 +62,10 @@ def generate(spec: str) -> bytes:
         key = ec.generate_private_key(_CURVES[spec]())
     else:
         key = _KEY_CLASSES[spec].generate()
-    return private_bytes(key)
+    return encode_private_key(key)
 
 
-def private_bytes(key: Any) -> bytes:
+def encode_private_key(key: Any) -> bytes:
     """Encodes a private key as PKCS#8."""
     encoded: bytes = key.private_bytes(
         serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -83,14 +83,14 @@ def validate_private_key(private: bytes) -> tuple[str, bytes]:
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise InvalidInputError("expected an unencrypted private key in PKCS #8 (DER)") from error
     if isinstance(key, rsa.RSAPrivateKey):
-        return f"RSA_{key.key_size}", private_bytes(key)
+        return f"RSA_{key.key_size}", encode_private_key(key)
     if isinstance(key, ec.EllipticCurvePrivateKey):
         specs = [spec for spec, curve in _CURVES.items() if isinstance(key.curve, curve)]
     else:
         specs = [spec for spec, kind in _KEY_CLASSES.items() if isinstance(key, kind)]
     if not specs:
         raise InvalidInputError("the type of the private key is not supported")
-    return specs[0], private_bytes(key)
+    return specs[0], encode_private_key(key)
 
 
 def derive_public_key(private: bytes) -> bytes:
@@ -199,7 +199,7 @@ def _select_scheme(
 def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes:
     """Encrypts with RSAES-OAEP. Raises InvalidInputError if `plaintext` is too long for the key."""
     key: Any = serialization.load_der_public_key(public)
-    scheme = _oaep(algorithm)
+    scheme = _build_oaep_padding(algorithm)
     size_max = key.key_size // 8 - 2 * scheme.algorithm.digest_size - 2
     if len(plaintext) > size_max:
         raise InvalidInputError(
@@ -211,12 +211,12 @@ def encrypt(public: bytes, spec: str, algorithm: str, plaintext: bytes) -> bytes
 def decrypt(key: Any, algorithm: str, ciphertext: bytes) -> bytes:
     """Decrypts an RSA-OAEP ciphertext with the private key `key`. Raises DecryptionError if the decryption fails."""
     try:
-        return bytes(key.decrypt(ciphertext, _oaep(algorithm)))
+        return bytes(key.decrypt(ciphertext, _build_oaep_padding(algorithm)))
     except ValueError:
         raise DecryptionError from None
 
 
-def _oaep(algorithm: str) -> padding.OAEP:
+def _build_oaep_padding(algorithm: str) -> padding.OAEP:
     hashed = _HASHES[algorithm.removeprefix("RSAES_OAEP_")]
     return padding.OAEP(padding.MGF1(hashed), hashed, None)
 
@@ -253,7 +253,7 @@ def decapsulate(key: Any, ciphertext: bytes) -> bytes:
 # HMAC keys. Source: AWS KMS Developer Guide, "HMAC keys in AWS KMS".
 
 
-def key_bytes(spec: str) -> int:
+def get_key_size_bytes(spec: str) -> int:
     """Returns the length of an HMAC key, which equals the length of its hash."""
     return int(spec.removeprefix("HMAC_")) // 8
 

@@ -44,7 +44,9 @@ def create_alias(call: Call) -> Outcome:
         raise AwsError("ValidationException", "Aliases must refer to keys. Not aliases")
     key = authorization.get_usable_key(call, key_ref=target)
     return Outcome(
-        {}, key_store.key_arn(key), (build_alias_event(call, validate_alias(call.get("AliasName", "")), key.key_id),)
+        {},
+        key_store.format_key_arn(key),
+        (build_alias_event(call, validate_alias(call.get("AliasName", "")), key.key_id),),
     )
 
 
@@ -56,7 +58,7 @@ def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
     _authorize(call, alias)
     region = call.region
     if alias in region.aliases:
-        arn = key_store.arn_prefix(region.name) + alias
+        arn = key_store.format_arn_prefix(region.name) + alias
         raise AwsError("AlreadyExistsException", f"An alias with the name {arn} already exists")
     _check_limit(call, key_id)
     now_ms = call.service.now_ms
@@ -92,7 +94,7 @@ def update_alias(call: Call) -> Outcome:
         created_at_ms=existing.created_at_ms,
         region=call.region.name,
     )
-    return Outcome({}, key_store.key_arn(key), (changed,))
+    return Outcome({}, key_store.format_key_arn(key), (changed,))
 
 
 def delete_alias(call: Call) -> Outcome:
@@ -107,18 +109,20 @@ def delete_alias(call: Call) -> Outcome:
         created_at_ms=existing.created_at_ms,
         region=call.region.name,
     )
-    return Outcome({}, key_store.key_arn(key), (deletion,))
+    return Outcome({}, key_store.format_key_arn(key), (deletion,))
 
 
 def _authorize(call: Call, alias: str) -> None:
-    authorization.authorize_without_key(call, key_store.arn_prefix(call.region.name) + alias)
+    authorization.authorize_without_key(call, key_store.format_arn_prefix(call.region.name) + alias)
 
 
 def _get_alias(call: Call, alias: str) -> AliasChanged:
     _authorize(call, alias)
     existing = call.region.aliases.get(alias)
     if existing is None:
-        raise AwsError("NotFoundException", f"Alias {key_store.arn_prefix(call.region.name)}{alias} is not found.")
+        raise AwsError(
+            "NotFoundException", f"Alias {key_store.format_arn_prefix(call.region.name)}{alias} is not found."
+        )
     return existing
 
 
@@ -127,19 +131,20 @@ def list_aliases(call: Call) -> Outcome:
     arn, key_id = "", ""
     if call.get("KeyId"):
         key = authorization.get_usable_key(call)
-        arn, key_id = key_store.key_arn(key), key.key_id
+        arn, key_id = key_store.format_key_arn(key), key.key_id
     else:
         authorization.authorize_without_key(call)
     aliases = [
         {
             "AliasName": alias.alias,
-            "AliasArn": key_store.arn_prefix(call.region.name) + alias.alias,
+            "AliasArn": key_store.format_arn_prefix(call.region.name) + alias.alias,
             "TargetKeyId": alias.key_id,
             "CreationDate": keys.to_datetime(alias.created_at_ms),
             "LastUpdatedDate": keys.to_datetime(alias.changed_at_ms),
         }
         for alias in sorted(
-            [*call.region.aliases.values(), *key_store.aws_aliases(call.region.name)], key=lambda alias: alias.alias
+            [*call.region.aliases.values(), *key_store.list_aws_aliases(call.region.name)],
+            key=lambda alias: alias.alias,
         )
         if not key_id or alias.key_id == key_id
     ]

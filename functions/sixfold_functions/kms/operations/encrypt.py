@@ -36,22 +36,25 @@ def decrypt(call: Call) -> Outcome:
     key, plaintext, algorithm = decrypt_blob(call, "Decrypt", "KeyId", "EncryptionAlgorithm", "EncryptionContext")
     authorization.check_dry_run(call)
     return _build_outcome(
-        key, Plaintext=plaintext, EncryptionAlgorithm=algorithm, **_blob_material_field(call, key, "KeyMaterialId")
+        key,
+        Plaintext=plaintext,
+        EncryptionAlgorithm=algorithm,
+        **_format_blob_material_field(call, key, "KeyMaterialId"),
     )
 
 
-def _blob_material_field(call: Call, key: KeyChanged, member: str) -> dict[str, str]:
+def _format_blob_material_field(call: Call, key: KeyChanged, member: str) -> dict[str, str]:
     """Returns a response field with the id of the key material that encrypted the request's `CiphertextBlob`.
 
     `key` has decrypted the blob, and `member` is the name of the field. The result is empty for asymmetric keys.
     """
     if key.spec != key_types.SYMMETRIC:
         return {}
-    return {member: keys.material_id(parse(call.get("CiphertextBlob", b""))[0].version_id.hex())}
+    return {member: keys.to_material_id(parse(call.get("CiphertextBlob", b""))[0].version_id.hex())}
 
 
-def _current_material_field(key: KeyChanged, member: str = "KeyMaterialId") -> dict[str, str]:
-    return {member: keys.material_id(key.current_version)} if key.spec == key_types.SYMMETRIC else {}
+def _format_current_material_field(key: KeyChanged, member: str = "KeyMaterialId") -> dict[str, str]:
+    return {member: keys.to_material_id(key.current_version)} if key.spec == key_types.SYMMETRIC else {}
 
 
 def decrypt_blob(
@@ -88,7 +91,9 @@ def decrypt_blob(
     except InvalidBlobError:
         raise AwsError("InvalidCiphertextException") from None
     owner = call.region.find_by_version(header.version_id)
-    if owner is None and any(region.find_by_version(header.version_id) for region in call.service.key_store.regions()):
+    if owner is None and any(
+        region.find_by_version(header.version_id) for region in call.service.key_store.list_regions()
+    ):
         raise authorization.cross_account_error(call, "the resource associated with this ciphertext")
     if key_ref:
         lookup = authorization.find(call, key_ref)
@@ -126,15 +131,15 @@ def re_encrypt(call: Call) -> Outcome:
     return Outcome(
         {
             "CiphertextBlob": sealed,
-            "SourceKeyId": key_store.key_arn(source),
-            "KeyId": key_store.key_arn(key),
+            "SourceKeyId": key_store.format_key_arn(source),
+            "KeyId": key_store.format_key_arn(key),
             "SourceEncryptionAlgorithm": source_algorithm,
             "DestinationEncryptionAlgorithm": algorithm,
-            **_blob_material_field(call, source, "SourceKeyMaterialId"),
-            **_current_material_field(key, "DestinationKeyMaterialId"),
+            **_format_blob_material_field(call, source, "SourceKeyMaterialId"),
+            **_format_current_material_field(key, "DestinationKeyMaterialId"),
         },
-        key_store.key_arn(key),
-        source_arn=key_store.key_arn(source),
+        key_store.format_key_arn(key),
+        source_arn=key_store.format_key_arn(source),
     )
 
 
@@ -144,7 +149,7 @@ def _call_for(call: Call, name: str) -> Call:
     `name` selects the key: `Source` or `Destination`. The copy has the values for this key in the parameters
     `EncryptionContext` and `EncryptionAlgorithm`, where policy conditions read them.
     """
-    source = call.region.find(call.get("SourceKeyId")).key if call.get("SourceKeyId") else _encrypting_key(call)
+    source = call.region.find(call.get("SourceKeyId")).key if call.get("SourceKeyId") else _find_encrypting_key(call)
     overrides = {
         "EncryptionContext": call.get(f"{name}EncryptionContext") or {},
         "EncryptionAlgorithm": call.get(f"{name}EncryptionAlgorithm"),
@@ -153,7 +158,7 @@ def _call_for(call: Call, name: str) -> Call:
     return call._replace(parameters={**call.parameters, **overrides})
 
 
-def _encrypting_key(call: Call) -> KeyChanged | None:
+def _find_encrypting_key(call: Call) -> KeyChanged | None:
     """Returns the KMS key that encrypted the request's `CiphertextBlob`, or None if it is unknown."""
     try:
         return call.region.find_by_version(parse(call.get("CiphertextBlob", b""))[0].version_id)
@@ -167,7 +172,7 @@ def generate_data_key(call: Call) -> Outcome:
     if key.spec != key_types.SYMMETRIC:
         raise AwsError(
             "InvalidKeyUsageException",
-            f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
+            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
         )
     size, spec = call.get("NumberOfBytes"), call.get("KeySpec")
     if (size is None) == (spec is None):
@@ -180,8 +185,8 @@ def generate_data_key(call: Call) -> Outcome:
     sealed = _encrypt(call, key, key_types.SYMMETRIC, plaintext, context)
     authorization.check_dry_run(call)
     if call.operation.endswith("WithoutPlaintext"):
-        return _build_outcome(key, CiphertextBlob=sealed, **_current_material_field(key))
-    return _build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_current_material_field(key))
+        return _build_outcome(key, CiphertextBlob=sealed, **_format_current_material_field(key))
+    return _build_outcome(key, CiphertextBlob=sealed, Plaintext=plaintext, **_format_current_material_field(key))
 
 
 def _out_of_bounds_error(size: int) -> AwsError:
@@ -202,7 +207,7 @@ def generate_random(call: Call) -> Outcome:
 
 
 def _build_outcome(key: KeyChanged, **result: Any) -> Outcome:
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({**result, "KeyId": arn}, arn)
 
 
@@ -249,7 +254,7 @@ def generate_pair(call: Call) -> Outcome:
     if key.spec != key_types.SYMMETRIC:
         raise AwsError(
             "InvalidKeyUsageException",
-            f"{key_store.key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
+            f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
         )
     spec = call.get("KeyPairSpec", "")
     if spec not in key_types.SPECS:
@@ -259,7 +264,7 @@ def generate_pair(call: Call) -> Outcome:
     material = key_material.unwrap_material(call, key)
     authorization.check_dry_run(call)
     private = call.service.generate(spec)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response: dict[str, Any] = {
         "PrivateKeyCiphertextBlob": ciphertext.seal(
             material, bytes.fromhex(key.current_version), private, context, call.service.entropy
@@ -267,7 +272,7 @@ def generate_pair(call: Call) -> Outcome:
         "PublicKey": asymmetric.derive_public_key(private),
         "KeyId": arn,
         "KeyPairSpec": spec,
-        **_current_material_field(key),
+        **_format_current_material_field(key),
     }
     if not call.operation.endswith("WithoutPlaintext"):
         response["PrivateKeyPlaintext"] = private

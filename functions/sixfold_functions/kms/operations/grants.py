@@ -52,11 +52,11 @@ def create_grant(call: Call) -> Outcome:
     existing_grants = call.region.grants.get(key.key_id, {})
     for existing in existing_grants.values():
         if grant.name and _is_same(existing, grant):
-            return Outcome({"GrantId": existing.grant_id, "GrantToken": existing.token}, key_store.key_arn(key))
+            return Outcome({"GrantId": existing.grant_id, "GrantToken": existing.token}, key_store.format_key_arn(key))
     if len(existing_grants) >= GRANTS_MAX:
         raise AwsError("LimitExceededException", f"A key can have at most {GRANTS_MAX} grants")
     authorization.check_dry_run(call)
-    return Outcome({"GrantId": grant.grant_id, "GrantToken": grant.token}, key_store.key_arn(key), (grant,))
+    return Outcome({"GrantId": grant.grant_id, "GrantToken": grant.token}, key_store.format_key_arn(key), (grant,))
 
 
 def _build_grant(call: Call, key: KeyChanged) -> GrantChanged:
@@ -146,7 +146,7 @@ def list_grants(call: Call) -> Outcome:
         if all(not call.get(name) or getattr(candidate, field) == call.get(name) for name, field in filters)
         and not call.get("GranteeServicePrincipal")
     ]
-    return Outcome(keys.paginate(call, descriptions, "Grants", default=50), key_store.key_arn(key))
+    return Outcome(keys.paginate(call, descriptions, "Grants", default=50), key_store.format_key_arn(key))
 
 
 def list_retirable_grants(call: Call) -> Outcome:
@@ -170,7 +170,7 @@ def _describe(call: Call, grant: GrantChanged) -> dict[str, Any]:
         return arn if unique_id in (None, call.service.identify(arn)) else unique_id
 
     description: dict[str, Any] = {
-        "KeyId": f"{key_store.arn_prefix(grant.region)}key/{grant.key_id}",
+        "KeyId": f"{key_store.format_arn_prefix(grant.region)}key/{grant.key_id}",
         "GrantId": grant.grant_id,
         "Name": grant.name,
         "CreationDate": keys.to_datetime(grant.created_at_ms),
@@ -206,7 +206,7 @@ def retire_grant(call: Call) -> Outcome:
         authorization.authorize(call, call.region.find(grant.key_id), call.operation)
     authorization.check_state(call.operation, key)
     authorization.check_dry_run(call)
-    return Outcome({}, key_store.key_arn(key), (replace(grant, retired=True),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(grant, retired=True),))
 
 
 def _find_grant(call: Call) -> GrantChanged:
@@ -239,4 +239,4 @@ def revoke_grant(call: Call) -> Outcome:
     key = authorization.get_usable_key(call)
     grant = _get_grant(call, key.key_id)
     authorization.check_dry_run(call)
-    return Outcome({}, key_store.key_arn(key), (replace(grant, retired=True),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(grant, retired=True),))

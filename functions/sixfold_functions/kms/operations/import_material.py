@@ -58,13 +58,15 @@ class ImportParameters(msgspec.Struct, frozen=True, array_like=True):
 
 def create_token(domain: DomainKeys, arn: str, parameters: ImportParameters, entropy: Callable[[int], bytes]) -> bytes:
     """Creates the import token for the KMS key `arn`. It contains `parameters` in encrypted form."""
-    return key_store.wrap_bytes(domain, msgspec.msgpack.encode(parameters), _context(arn), entropy)
+    return key_store.wrap_bytes(domain, msgspec.msgpack.encode(parameters), _build_context(arn), entropy)
 
 
 def decrypt_token(domain: DomainKeys, arn: str, token: bytes, now_ms: int) -> ImportParameters:
     """Decrypts an import token for the KMS key `arn`. Raises TokenError if it is invalid or has expired."""
     try:
-        parameters = msgspec.msgpack.decode(key_store.unwrap_bytes(domain, token, _context(arn)), type=ImportParameters)
+        parameters = msgspec.msgpack.decode(
+            key_store.unwrap_bytes(domain, token, _build_context(arn)), type=ImportParameters
+        )
     except ciphertext.InvalidBlobError:
         raise TokenError(expired=0 < key_store.parse_epoch(token) < min([domain.epoch, *domain.older])) from None
     if parameters.until_ms <= now_ms:
@@ -88,7 +90,7 @@ def unwrap_material(parameters: ImportParameters, loader: asymmetric.PrivateKeyC
         raise asymmetric.DecryptionError from None
 
 
-def _context(arn: str) -> dict[str, str]:
+def _build_context(arn: str) -> dict[str, str]:
     return {"sixfold:import": arn}
 
 
@@ -103,7 +105,7 @@ def _get_external_key(call: Call) -> KeyChanged:
     if key.origin != key_store.EXTERNAL:
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} origin is {key.origin} which is not valid for this operation.",
+            f"{key_store.format_key_arn(key)} origin is {key.origin} which is not valid for this operation.",
         )
     return key
 
@@ -121,7 +123,7 @@ def get_parameters(call: Call) -> Outcome:
             f"WrappingAlgorithm {algorithm} with WrappingKeySpec {spec} is not supported; "
             f"expected an RSA key and one of {', '.join(sorted(ALGORITHMS))}",
         )
-    service, arn = call.service, key_store.key_arn(key)
+    service, arn = call.service, key_store.format_key_arn(key)
     private = service.generate(spec)
     until_ms = service.now_ms + TOKEN_MS
     parameters = ImportParameters(algorithm, until_ms, private)
@@ -140,7 +142,7 @@ def import_material(call: Call) -> Outcome:
     ends_ms = _parse_expiry_ms(call)
     material = _decrypt_material(call, key)
     version = key_store.compute_material_id(call.service.domain.ids, key.key_id, material)
-    existing = None if _is_new(call, key, version) else key_store.version_metadata(key, version)
+    existing = None if _is_new(call, key, version) else key_store.get_version_metadata(key, version)
     metadata = existing or MaterialInfo(call.service.now_ms, waits=bool(key.current_version))
     metadata = replace(
         metadata, ends_ms=ends_ms, description=call.get("KeyMaterialDescription") or metadata.description
@@ -178,7 +180,7 @@ def _parse_expiry_ms(call: Call) -> int:
 
 def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     """Decrypts and validates the key material of an ImportKeyMaterial request. Raises AwsError."""
-    service, arn = call.service, key_store.key_arn(key)
+    service, arn = call.service, key_store.format_key_arn(key)
     try:
         parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
         material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
@@ -188,7 +190,7 @@ def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     except asymmetric.DecryptionError:
         raise AwsError("InvalidCiphertextException") from None
     if not key_types.SPECS[key.spec].asymmetric:
-        size = ciphertext.KEY_BYTES if key.spec == key_types.SYMMETRIC else asymmetric.key_bytes(key.spec)
+        size = ciphertext.KEY_BYTES if key.spec == key_types.SYMMETRIC else asymmetric.get_key_size_bytes(key.spec)
         if len(material) != size:
             raise _incorrect_material_error(
                 f"expected {size} bytes for a key of spec {key.spec}, found {len(material)}"
@@ -220,25 +222,25 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
     is_new = (import_type or (EXISTING if key.version_metadata else NEW)) == NEW
     if is_new and material_id:
         raise validation_error(f"KeyMaterialId cannot be specified if ImportType is {NEW}")
-    if material_id and material_id != keys.material_id(version):
+    if material_id and material_id != keys.to_material_id(version):
         raise _incorrect_material_error("it does not match KeyMaterialId")
     if is_new == (version in key.version_metadata):
         raise AwsError(
             "IncorrectKeyMaterialException",
-            f"Key material (id: {keys.material_id(version)}) being imported as {NEW} is already associated with KMS key "
-            f"{key_store.key_arn(key)}."
+            f"Key material (id: {keys.to_material_id(version)}) being imported as {NEW} is already associated with KMS key "
+            f"{key_store.format_key_arn(key)}."
             if is_new
-            else f"Imported key material does not have the expected identifier ({keys.material_id(key.current_version)}).",
+            else f"Imported key material does not have the expected identifier ({keys.to_material_id(key.current_version)}).",
         )
     if is_new and key.multi_region == multi_region.REPLICA:
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} is a replica; import new key material into its primary key first.",
+            f"{key_store.format_key_arn(key)} is a replica; import new key material into its primary key first.",
         )
-    if is_new and key_store.pending_version(key):
+    if is_new and key_store.find_pending_version(key):
         raise AwsError(
             "KMSInvalidStateException",
-            f"{key_store.key_arn(key)} has key material that is pending rotation; rotate the key or delete that material first.",
+            f"{key_store.format_key_arn(key)} has key material that is pending rotation; rotate the key or delete that material first.",
         )
     return is_new
 
@@ -250,9 +252,9 @@ def delete_material(call: Call) -> Outcome:
     """
     key = _get_external_key(call)
     material_id = call.get("KeyMaterialId")
-    ids = {keys.material_id(version): version for version in key.version_metadata}
+    ids = {keys.to_material_id(version): version for version in key.version_metadata}
     if material_id and material_id not in ids:
-        raise AwsError("NotFoundException", f"{key_store.key_arn(key)} has no key material {material_id}")
+        raise AwsError("NotFoundException", f"{key_store.format_key_arn(key)} has no key material {material_id}")
     version = ids[material_id] if material_id else key.current_version
     if version not in key.versions:
         return _build_outcome(key, version, None)
@@ -260,8 +262,8 @@ def delete_material(call: Call) -> Outcome:
 
 
 def _build_outcome(key: KeyChanged, version: str, changed: KeyChanged | None) -> Outcome:
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response = {"KeyId": arn}
     if key.spec == key_types.SYMMETRIC and version:
-        response["KeyMaterialId"] = keys.material_id(version)
+        response["KeyMaterialId"] = keys.to_material_id(version)
     return Outcome(response, arn, () if changed is None else (changed,))

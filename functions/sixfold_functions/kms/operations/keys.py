@@ -36,7 +36,7 @@ def format_metadata(key: KeyChanged) -> dict[str, Any]:
     description: dict[str, Any] = {
         "AWSAccountId": key_store.ACCOUNT,
         "KeyId": key.key_id,
-        "Arn": key_store.key_arn(key),
+        "Arn": key_store.format_key_arn(key),
         "CreationDate": to_datetime(key.created_at_ms),
         "Enabled": key.state == "Enabled",
         "Description": key.description,
@@ -56,12 +56,12 @@ def format_metadata(key: KeyChanged) -> dict[str, Any]:
     if key.state == "PendingDeletion":
         description["DeletionDate"] = to_datetime(key.deletion_at_ms)
     if key.origin == key_store.EXTERNAL and key.versions:
-        ends_ms = key_store.next_expiry_ms(key)
-        description["ExpirationModel"] = expiration_model(ends_ms)
+        ends_ms = key_store.find_next_expiry_ms(key)
+        description["ExpirationModel"] = to_expiration_model(ends_ms)
         if ends_ms:
             description["ValidTo"] = to_datetime(ends_ms)
     if key.spec == key_types.SYMMETRIC and key.current_version:
-        description["CurrentKeyMaterialId"] = material_id(key.current_version)
+        description["CurrentKeyMaterialId"] = to_material_id(key.current_version)
     return description
 
 
@@ -69,7 +69,7 @@ def format_regions(key: KeyChanged) -> dict[str, object]:
     """Returns the primary and replica regions of a key, in the format of AWS's `MultiRegionConfiguration`."""
 
     def describe_key_in(region: str) -> dict[str, str]:
-        return {"Arn": f"{key_store.arn_prefix(region)}key/{key.key_id}", "Region": region}
+        return {"Arn": f"{key_store.format_arn_prefix(region)}key/{key.key_id}", "Region": region}
 
     return {
         "MultiRegionKeyType": key.multi_region,
@@ -83,12 +83,12 @@ def format_material(key: KeyChanged, version: str, *, is_missing_in_replica: boo
 
     `is_missing_in_replica` means that this material must still be imported into a replica key.
     """
-    metadata = key_store.version_metadata(key, version)
+    metadata = key_store.get_version_metadata(key, version)
     pending_state = PENDING_IMPORTS if is_missing_in_replica else PENDING
     state = "CURRENT" if version == key.current_version else pending_state if metadata.waits else "NON_CURRENT"
     description: dict[str, Any] = {
         "KeyId": key.key_id,
-        "KeyMaterialId": material_id(version),
+        "KeyMaterialId": to_material_id(version),
         "KeyMaterialState": state,
     }
     if metadata.kind:
@@ -99,18 +99,18 @@ def format_material(key: KeyChanged, version: str, *, is_missing_in_replica: boo
     if metadata.description:
         description["KeyMaterialDescription"] = metadata.description
     if version in key.versions:
-        description["ExpirationModel"] = expiration_model(metadata.ends_ms)
+        description["ExpirationModel"] = to_expiration_model(metadata.ends_ms)
         if metadata.ends_ms:
             description["ValidTo"] = to_datetime(metadata.ends_ms)
     return description
 
 
-def expiration_model(ends_ms: int) -> str:
+def to_expiration_model(ends_ms: int) -> str:
     """Returns AWS's ExpirationModel for imported material that expires at `ends_ms`, where 0 means never."""
     return "KEY_MATERIAL_EXPIRES" if ends_ms else "KEY_MATERIAL_DOES_NOT_EXPIRE"
 
 
-def material_id(version: str) -> str:
+def to_material_id(version: str) -> str:
     """Converts a version id (32 hex digits) to AWS's KeyMaterialId (64 hex digits) by writing it twice."""
     return version + version
 
@@ -166,13 +166,13 @@ def create_key(call: Call) -> Outcome:
     service = call.service
     spec, usage = _parse_spec_and_usage(call)
     origin, multi_region = call.get("Origin", "AWS_KMS"), PRIMARY if call.get("MultiRegion") else ""
-    spec_context = condition_keys.spec_condition_keys(spec.name, usage, origin, multi_region)
+    spec_context = condition_keys.build_spec_condition_keys(spec.name, usage, origin, multi_region)
     for operation in ("CreateKey", *(("TagResource",) if call.get("Tags") else ())):
-        resource = f"{key_store.arn_prefix(call.region.name)}key/*"
+        resource = f"{key_store.format_arn_prefix(call.region.name)}key/*"
         authorization.authorize_without_key(call._replace(operation=operation), resource, spec_context)
     if origin not in ("AWS_KMS", "EXTERNAL") or call.get("CustomKeyStoreId") or call.get("XksKeyId"):
         raise AwsError("UnsupportedOperationException", "Custom key stores are not supported.")
-    foreign_root_ids = service.key_store.root_ids() - {service.domain.root_id}
+    foreign_root_ids = service.key_store.list_root_ids() - {service.domain.root_id}
     if foreign_root_ids:
         raise AwsError(
             "KMSInternalException",
@@ -201,7 +201,7 @@ def create_key(call: Call) -> Outcome:
     )
     if origin == "AWS_KMS":
         key = with_material(call, key, _generate_material(call, spec), "")
-    return Outcome({"KeyMetadata": format_metadata(key)}, key_store.key_arn(key), (key,))
+    return Outcome({"KeyMetadata": format_metadata(key)}, key_store.format_key_arn(key), (key,))
 
 
 def with_material(call: Call, key: KeyChanged, material: bytes, kind: str) -> KeyChanged:
@@ -243,7 +243,7 @@ def _generate_material(call: Call, spec: key_types.KeySpec) -> bytes:
     """Generates key material."""
     if spec.asymmetric:
         return call.service.generate(spec.name)
-    size = asymmetric.key_bytes(spec.name) if spec.name.startswith("HMAC_") else ciphertext.KEY_BYTES
+    size = asymmetric.get_key_size_bytes(spec.name) if spec.name.startswith("HMAC_") else ciphertext.KEY_BYTES
     return call.service.entropy(size)
 
 
@@ -259,7 +259,7 @@ def _parse_policy(call: Call, key_id: str) -> StoredPolicy:
     text: str = call.get("Policy") or ""
     if not text:
         return StoredPolicy(policy="", principal_ids={})
-    return validate_policy(call, text, f"{key_store.arn_prefix(call.region.name)}key/{key_id}")
+    return validate_policy(call, text, f"{key_store.format_arn_prefix(call.region.name)}key/{key_id}")
 
 
 def validate_policy(call: Call, text: str, arn: str) -> StoredPolicy:
@@ -272,7 +272,7 @@ def validate_policy(call: Call, text: str, arn: str) -> StoredPolicy:
     except MalformedPolicyError as error:
         raise AwsError("MalformedPolicyDocumentException", str(error)) from error
     for principal in (statement_principal for statement in policy for statement_principal in statement.principals):
-        if problem := document.principal_problem(principal):
+        if problem := document.find_principal_problem(principal):
             raise AwsError("MalformedPolicyDocumentException", problem)
     if not call.get("BypassPolicyLockoutSafetyCheck"):
         names = [Principal("AWS", arn) for arn in (*call.caller.arns, authorization.ROOT_ARN)]
@@ -291,14 +291,14 @@ def validate_policy(call: Call, text: str, arn: str) -> StoredPolicy:
 def describe_key(call: Call) -> Outcome:
     """Handles DescribeKey."""
     key = authorization.get_usable_key(call)
-    return Outcome({"KeyMetadata": format_metadata(key)}, key_store.key_arn(key))
+    return Outcome({"KeyMetadata": format_metadata(key)}, key_store.format_key_arn(key))
 
 
 def list_keys(call: Call) -> Outcome:
     """Handles ListKeys, sorted by id."""
     authorization.authorize_without_key(call)
     keys = [
-        {"KeyId": key.key_id, "KeyArn": key_store.key_arn(key)}
+        {"KeyId": key.key_id, "KeyArn": key_store.format_key_arn(key)}
         for key in sorted(call.region.keys.values(), key=lambda key: key.key_id)
     ]
     return Outcome(paginate(call, keys, "Keys"))
@@ -307,41 +307,41 @@ def list_keys(call: Call) -> Outcome:
 def enable_key(call: Call) -> Outcome:
     """Handles EnableKey."""
     key = authorization.get_usable_key(call)
-    return Outcome({}, key_store.key_arn(key), (replace(key, state="Enabled"),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, state="Enabled"),))
 
 
 def disable_key(call: Call) -> Outcome:
     """Handles DisableKey."""
     key = authorization.get_usable_key(call)
-    return Outcome({}, key_store.key_arn(key), (replace(key, state="Disabled"),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, state="Disabled"),))
 
 
 def update_description(call: Call) -> Outcome:
     """Handles UpdateKeyDescription."""
     key = authorization.get_usable_key(call)
     text = check_description(call.get("Description", ""))
-    return Outcome({}, key_store.key_arn(key), (replace(key, description=text),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, description=text),))
 
 
 def tag_resource(call: Call) -> Outcome:
     """Handles TagResource."""
     key = authorization.get_usable_key(call)
     tags = _TAG_RULES.merge(key.tags, parse_tags(call.get("Tags", ())))
-    return Outcome({}, key_store.key_arn(key), (replace(key, tags=tags),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, tags=tags),))
 
 
 def untag_resource(call: Call) -> Outcome:
     """Handles UntagResource. Tags that do not exist are ignored."""
     key = authorization.get_usable_key(call)
     remaining = _TAG_RULES.remove(key.tags, call.get("TagKeys", ()))
-    return Outcome({}, key_store.key_arn(key), (replace(key, tags=remaining),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, tags=remaining),))
 
 
 def list_tags(call: Call) -> Outcome:
     """Handles ListResourceTags."""
     key = authorization.get_usable_key(call)
     tags = [{"TagKey": name, "TagValue": value} for name, value in key.tags.items()]
-    return Outcome(paginate(call, tags, "Tags", default=50), key_store.key_arn(key))
+    return Outcome(paginate(call, tags, "Tags", default=50), key_store.format_key_arn(key))
 
 
 def get_policy(call: Call) -> Outcome:
@@ -351,21 +351,21 @@ def get_policy(call: Call) -> Outcome:
     text = document.replace_deleted_principals(
         key.policy or authorization.DEFAULT_KEY_POLICY, key.principal_ids, call.service.identify
     )
-    return Outcome({"Policy": text, "PolicyName": authorization.POLICY_NAME}, key_store.key_arn(key))
+    return Outcome({"Policy": text, "PolicyName": authorization.POLICY_NAME}, key_store.format_key_arn(key))
 
 
 def put_policy(call: Call) -> Outcome:
     """Handles PutKeyPolicy."""
     key = authorization.get_usable_key(call)
     _check_name(call)
-    stored = validate_policy(call, call.get("Policy", ""), key_store.key_arn(key))
-    return Outcome({}, key_store.key_arn(key), (replace(key, **stored),))
+    stored = validate_policy(call, call.get("Policy", ""), key_store.format_key_arn(key))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, **stored),))
 
 
 def list_policies(call: Call) -> Outcome:
     """Handles ListKeyPolicies. Each key has exactly one policy."""
     key = authorization.get_usable_key(call)
-    return Outcome({"PolicyNames": [authorization.POLICY_NAME], "Truncated": False}, key_store.key_arn(key))
+    return Outcome({"PolicyNames": [authorization.POLICY_NAME], "Truncated": False}, key_store.format_key_arn(key))
 
 
 def _check_name(call: Call) -> None:

@@ -90,6 +90,6 @@ def get_last_usage(call: Call) -> Outcome:
             "KmsRequestId": used.request_id,
         }
     )
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response = {"KeyId": key.key_id, "KeyLastUsage": last, "TrackingStartDate": created, "KeyCreationDate": created}
     return Outcome(response, arn)

@@ -33,12 +33,12 @@ def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:
     if key.spec != key_types.SYMMETRIC or key.origin not in (*origins, "AWS_KMS"):
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} spec is {key.spec} and origin {key.origin}, which is not valid for this operation.",
+            f"{key_store.format_key_arn(key)} spec is {key.spec} and origin {key.origin}, which is not valid for this operation.",
         )
     if key.multi_region == multi_region.REPLICA and call.operation not in ("GetKeyRotationStatus", "ListKeyRotations"):
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} is a multi-region replica key which is not valid for {call.operation}.",
+            f"{key_store.format_key_arn(key)} is a multi-region replica key which is not valid for {call.operation}.",
         )
     return key
 
@@ -48,13 +48,13 @@ def enable_rotation(call: Call) -> Outcome:
     key = _get_rotatable_key(call)
     days = call.get("RotationPeriodInDays") or condition_keys.ROTATION_DAYS
     changed = replace(key, rotation_days=days, rotates_at_ms=call.service.now_ms + days * DAY_MS)
-    return Outcome({}, key_store.key_arn(key), (changed,))
+    return Outcome({}, key_store.format_key_arn(key), (changed,))
 
 
 def disable_rotation(call: Call) -> Outcome:
     """Handles DisableKeyRotation."""
     key = _get_rotatable_key(call)
-    return Outcome({}, key_store.key_arn(key), (replace(key, rotation_days=0, rotates_at_ms=0),))
+    return Outcome({}, key_store.format_key_arn(key), (replace(key, rotation_days=0, rotates_at_ms=0),))
 
 
 def get_rotation_status(call: Call) -> Outcome:
@@ -66,11 +66,11 @@ def get_rotation_status(call: Call) -> Outcome:
     if key.spec == key_types.SYMMETRIC:
         _get_rotatable_key(call)
     rotates = key.rotation_days > 0 and key.state != "PendingDeletion"
-    response: dict[str, Any] = {"KeyId": key_store.key_arn(key), "KeyRotationEnabled": rotates}
+    response: dict[str, Any] = {"KeyId": key_store.format_key_arn(key), "KeyRotationEnabled": rotates}
     if rotates:
         response["RotationPeriodInDays"] = key.rotation_days
         response["NextRotationDate"] = keys.to_datetime(key.rotates_at_ms)
-    return Outcome(response, key_store.key_arn(key))
+    return Outcome(response, key_store.format_key_arn(key))
 
 
 def rotate(call: Call) -> Outcome:
@@ -79,7 +79,7 @@ def rotate(call: Call) -> Outcome:
     For imported keys, the new material must already be imported.
     """
     key = _get_rotatable_key(call, key_store.EXTERNAL)
-    kinds = [key_store.version_metadata(key, version).kind for version in key.version_metadata]
+    kinds = [key_store.get_version_metadata(key, version).kind for version in key.version_metadata]
     if kinds.count(ON_DEMAND) >= ON_DEMAND_MAX:
         raise AwsError(
             "LimitExceededException",
@@ -90,24 +90,26 @@ def rotate(call: Call) -> Outcome:
         changed = _rotate_to_imported(call, key)
     else:
         changed = keys.with_material(call, key, call.service.entropy(ciphertext.KEY_BYTES), ON_DEMAND)
-    return Outcome({"KeyId": key_store.key_arn(key)}, key_store.key_arn(key), (changed,))
+    return Outcome({"KeyId": key_store.format_key_arn(key)}, key_store.format_key_arn(key), (changed,))
 
 
 def _rotate_to_imported(call: Call, key: KeyChanged) -> KeyChanged:
     """Rotates a key to the material that was imported for its next rotation. Raises AwsError."""
-    version = key_store.pending_version(key)
+    version = key_store.find_pending_version(key)
     if not version:
         raise AwsError(
             "KMSInvalidStateException",
-            f"No available key material pending rotation for the key: {key_store.key_arn(key)}.",
+            f"No available key material pending rotation for the key: {key_store.format_key_arn(key)}.",
         )
-    missing_regions = multi_region.regions_missing_version(call.service.key_store, key, version)
+    missing_regions = multi_region.list_regions_missing_version(call.service.key_store, key, version)
     if missing_regions:
         raise AwsError(
             "KMSInvalidStateException",
-            f"{key_store.key_arn(key)} cannot be rotated: import the new key material in {', '.join(missing_regions)} first.",
+            f"{key_store.format_key_arn(key)} cannot be rotated: import the new key material in {', '.join(missing_regions)} first.",
         )
-    metadata = replace(key_store.version_metadata(key, version), at_ms=call.service.now_ms, kind=ON_DEMAND, waits=False)
+    metadata = replace(
+        key_store.get_version_metadata(key, version), at_ms=call.service.now_ms, kind=ON_DEMAND, waits=False
+    )
     return replace(key_store.with_version_metadata(key, version, metadata), current_version=version)
 
 
@@ -122,12 +124,12 @@ def list_rotations(call: Call) -> Outcome:
         keys.format_material(
             key,
             version,
-            is_missing_in_replica=bool(multi_region.regions_missing_version(call.service.key_store, key, version)),
+            is_missing_in_replica=bool(multi_region.list_regions_missing_version(call.service.key_store, key, version)),
         )
         for version in (key.version_metadata if key.spec == key_types.SYMMETRIC else ())
-        if include_all or key_store.version_metadata(key, version).kind
+        if include_all or key_store.get_version_metadata(key, version).kind
     ]
-    return Outcome(keys.paginate(call, rotations, "Rotations"), key_store.key_arn(key))
+    return Outcome(keys.paginate(call, rotations, "Rotations"), key_store.format_key_arn(key))
 
 
 def schedule_deletion(call: Call) -> Outcome:
@@ -136,7 +138,7 @@ def schedule_deletion(call: Call) -> Outcome:
     days = call.get("PendingWindowInDays") or condition_keys.WINDOW_DAYS
     if not WINDOW_DAYS_MIN <= days <= WINDOW_DAYS_MAX:
         raise validation_error(f"PendingWindowInDays must be between {WINDOW_DAYS_MIN} and {WINDOW_DAYS_MAX}")
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     result = {"KeyId": arn, "PendingWindowInDays": days}
     if key.multi_region == multi_region.PRIMARY and key.replica_regions:
         changed = replace(key, state=multi_region.PENDING_REPLICA_DELETION, deletion_days=days)
@@ -151,7 +153,7 @@ def schedule_deletion(call: Call) -> Outcome:
 def cancel_deletion(call: Call) -> Outcome:
     """Handles CancelKeyDeletion. The key is disabled afterwards."""
     key = authorization.get_usable_key(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     state = "Disabled" if key_store.has_all_versions(key) else key_store.PENDING_IMPORT
     return Outcome({"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0),))
 

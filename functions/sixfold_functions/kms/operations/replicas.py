@@ -21,11 +21,11 @@ def _get_primary_key(call: Call) -> KeyChanged:
         raise AwsError("InvalidArnException", "Key Aliases are not supported for this operation.")
     key = authorization.get_usable_key(call)
     if not key.multi_region:
-        raise AwsError("UnsupportedOperationException", f"{key_store.key_arn(key)} is not a multi-region key.")
+        raise AwsError("UnsupportedOperationException", f"{key_store.format_key_arn(key)} is not a multi-region key.")
     if key.multi_region != multi_region.PRIMARY:
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} is not a multi-Region primary key, so it is not valid for {call.operation}.",
+            f"{key_store.format_key_arn(key)} is not a multi-Region primary key, so it is not valid for {call.operation}.",
         )
     return key
 
@@ -35,13 +35,13 @@ def replicate(call: Call) -> Outcome:
     key = _get_primary_key(call)
     region = call.get("ReplicaRegion", "")
     authorization.check_region(region)
-    replica_call = call._replace(region=call.service.key_store.region(region))
-    arn = f"{key_store.arn_prefix(region)}key/{key.key_id}"
+    replica_call = call._replace(region=call.service.key_store.get_region(region))
+    arn = f"{key_store.format_arn_prefix(region)}key/{key.key_id}"
     tags = parse_tags(call.get("Tags") or ())
-    spec_context = condition_keys.spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
+    spec_context = condition_keys.build_spec_condition_keys(key.spec, key.usage, key.origin, multi_region.REPLICA)
     for operation in ("CreateKey", *(("TagResource",) if tags else ())):
         authorization.authorize_without_key(
-            replica_call._replace(operation=operation), f"{key_store.arn_prefix(region)}key/*", spec_context
+            replica_call._replace(operation=operation), f"{key_store.format_arn_prefix(region)}key/*", spec_context
         )
     if region == key.region or key.key_id in replica_call.region.keys:
         raise AwsError("AlreadyExistsException", f"{arn} already exists")
@@ -70,7 +70,7 @@ def replicate(call: Call) -> Outcome:
         "ReplicaPolicy": policy or authorization.DEFAULT_KEY_POLICY,
         "ReplicaTags": [{"TagKey": name, "TagValue": value} for name, value in tags.items()],
     }
-    return Outcome(response, key_store.key_arn(key), (primary, replica))
+    return Outcome(response, key_store.format_key_arn(key), (primary, replica))
 
 
 def update_primary(call: Call) -> Outcome:
@@ -80,10 +80,10 @@ def update_primary(call: Call) -> Outcome:
     """
     key = _get_primary_key(call)
     region = call.get("PrimaryRegion", "")
-    replica_call = call._replace(region=call.service.key_store.region(region))
+    replica_call = call._replace(region=call.service.key_store.get_region(region))
     if region not in key.replica_regions:
         raise validation_error(f"{key.key_id} does not have a replica key in the specified Region.")
     replica = authorization.get_usable_key(replica_call, key_ref=key.key_id)
     regions = [key.region if name == region else name for name in key.replica_regions]
     promoted = replace(replica, multi_region=multi_region.PRIMARY, primary_region=region, replica_regions=regions)
-    return Outcome({}, key_store.key_arn(key), (promoted, multi_region.sync_replica(key, promoted)))
+    return Outcome({}, key_store.format_key_arn(key), (promoted, multi_region.sync_replica(key, promoted)))

@@ -23,7 +23,7 @@ def derive_shared_secret(call: Call) -> Outcome:
     except asymmetric.InvalidInputError as error:
         raise validation_error(str(error)) from error
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response = {"KeyId": arn, "SharedSecret": secret, "KeyAgreementAlgorithm": algorithm, "KeyOrigin": key.origin}
     return Outcome(response, arn)
 
@@ -34,7 +34,7 @@ def encapsulate(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("EncapsulationAlgorithm") or "")
     authorization.check_dry_run(call)
     secret, sealed = asymmetric.encapsulate(key.public_key)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response = {
         "KeyId": arn,
         "SharedSecret": secret,
@@ -57,7 +57,7 @@ def decapsulate(call: Call) -> Outcome:
     except asymmetric.DecryptionError:
         raise AwsError("InvalidCiphertextException") from None
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({"KeyId": arn, "SharedSecret": secret, "EncapsulationAlgorithm": algorithm}, arn)
 
 
@@ -71,7 +71,7 @@ def sign(call: Call) -> Outcome:
     except asymmetric.InvalidInputError as error:
         raise validation_error(str(error)) from error
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({"KeyId": arn, "Signature": signature, "SigningAlgorithm": algorithm}, arn)
 
 
@@ -87,7 +87,7 @@ def verify(call: Call) -> Outcome:
     if not valid:
         raise AwsError("KMSInvalidSignatureException")
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({"KeyId": arn, "SignatureValid": True, "SigningAlgorithm": algorithm}, arn)
 
 
@@ -97,7 +97,7 @@ def generate_mac(call: Call) -> Outcome:
     algorithm = authorization.check_algorithm(key, call.get("MacAlgorithm") or "")
     code = asymmetric.compute_mac(key_material.unwrap_material(call, key), algorithm, call.get("Message", b""))
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({"KeyId": arn, "Mac": code, "MacAlgorithm": algorithm}, arn)
 
 
@@ -109,7 +109,7 @@ def verify_mac(call: Call) -> Outcome:
     if not hmac.compare_digest(code, call.get("Mac", b"")):
         raise AwsError("KMSInvalidMacException")
     authorization.check_dry_run(call)
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     return Outcome({"KeyId": arn, "MacValid": True, "MacAlgorithm": algorithm}, arn)
 
 
@@ -119,9 +119,9 @@ def get_public_key(call: Call) -> Outcome:
     if not key.public_key:
         raise AwsError(
             "UnsupportedOperationException",
-            f"{key_store.key_arn(key)} is not an asymmetric key, so it has no public key.",
+            f"{key_store.format_key_arn(key)} is not an asymmetric key, so it has no public key.",
         )
-    arn = key_store.key_arn(key)
+    arn = key_store.format_key_arn(key)
     response = {
         "KeyId": arn,
         "PublicKey": key.public_key,

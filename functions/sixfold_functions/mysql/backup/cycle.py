@@ -50,7 +50,7 @@ async def run(
     """
     logger, clock = structlog.get_logger().bind(database=database.name), process.clock
     progress("waiting for a check that runs")
-    async with _scratch_directory(process, database) as directory:
+    async with _open_scratch_directory(process, database) as directory:
         started_at_s, gtid, message = clock.monotonic(), "", ""
         try:
             async with asyncio.timeout(CYCLE_S_MAX):
@@ -71,9 +71,9 @@ async def run(
 
 
 @contextlib.asynccontextmanager
-async def _scratch_directory(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
+async def _open_scratch_directory(process: Process, database: DatabaseDefined) -> AsyncIterator[Path]:
     """Yields a locked directory for a test restore. Afterwards, deletes the restored files but not MariaDB's log."""
-    directory = topics.database_directory(process.data_dir, database.name) / "check"
+    directory = topics.get_database_directory(process.data_dir, database.name) / "check"
 
     def clear() -> None:
         for subdirectory in list(directory.glob("*/")):
@@ -139,7 +139,7 @@ class _Cycle:
             base = await snapshots.save(process, database, keys, scratch, end)
         if base is not None:
             await asyncio.to_thread(
-                snapshots.save_local_copy, topics.database_directory(process.data_dir, database.name), base, scratch
+                snapshots.save_local_copy, topics.get_database_directory(process.data_dir, database.name), base, scratch
             )
         await retention.prune(process, database)
         return end.gtid
@@ -170,7 +170,7 @@ class _Cycle:
                 )
                 self._damaged.append(snapshot)
                 await asyncio.to_thread(snapshots.clear_directory, data)
-        if not await snapshots.starts_empty(self._backup, self._database):
+        if not await snapshots.can_start_empty(self._backup, self._database):
             raise DatabaseError(f"cannot restore {self._database.name}: {reason}")
         await self._engine.install(data)
         return None

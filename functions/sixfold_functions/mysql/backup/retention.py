@@ -37,7 +37,7 @@ async def _is_needed(process: Process, volume: str, live: Collection[str], since
     backup = volumes.Backup(process, volume)
     if volume in live or not topics.is_volume(volume) or not 0 < (await backup.window()).latest_ms < since_ms:
         return True
-    return any([await _is_needed(process, clone, live, since_ms) for clone in await backup.clones()])
+    return any([await _is_needed(process, clone, live, since_ms) for clone in await backup.list_clones()])
 
 
 async def prune(process: Process, database: DatabaseDefined) -> None:
@@ -51,7 +51,7 @@ async def prune(process: Process, database: DatabaseDefined) -> None:
         definition.volume
         for definition in (await topics.load_definitions(process.require_bus(), process.registry)).values()
     }
-    for clone in await backup.clones():
+    for clone in await backup.list_clones():
         if not await _is_needed(process, clone, live, now_ms - retention_ms):
             await backup.release(clone)
     snapshots = await backup.all()

@@ -41,7 +41,7 @@ async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
         wait_s: float = min(interval_s, RETRY_S)
         try:
             last_check = await topics.load_last_check(process, database.volume)
-            due_ms = last_check.at_ms if last_check else _first_start_ms(process, database)
+            due_ms = last_check.at_ms if last_check else _read_first_start_ms(process, database)
             due_ms += 1000 * (min(interval_s, RETRY_S) if last_check and last_check.error else interval_s)
             if (remaining_ms := due_ms - clocks.now_ms(clock)) > 0:
                 wait_s = min(remaining_ms / 1000, interval_s)
@@ -54,12 +54,12 @@ async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
         await clock.sleep(wait_s)
 
 
-def _first_start_ms(process: Process, database: DatabaseDefined) -> int:
+def _read_first_start_ms(process: Process, database: DatabaseDefined) -> int:
     """Returns when the database's backup service first ran on this machine.
 
     The time is kept in a file, so that a restart does not delay the first snapshot.
     """
-    directory = topics.database_directory(process.data_dir, database.name)
+    directory = topics.get_database_directory(process.data_dir, database.name)
     private_files.make_directory(directory)
     private_files.write_new(directory / "backup-started", b"%d" % clocks.now_ms(process.clock))
     return int((directory / "backup-started").read_bytes())

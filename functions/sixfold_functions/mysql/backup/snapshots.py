@@ -42,7 +42,7 @@ class LogPosition(NamedTuple):
     gtid: Gtid
 
 
-def _local_copy_name(snapshot: volumes.Snapshot) -> str:
+def _format_local_copy_name(snapshot: volumes.Snapshot) -> str:
     """Returns the name of the directory for the local copy of `snapshot`.
 
     The name contains the random part of the snapshot's upload id, which stays the same in clones and restored volumes.
@@ -61,8 +61,8 @@ def _restore_local_copy(data_dir: Path, snapshot: volumes.Snapshot, data: Path) 
 
     Returns whether the files were copied.
     """
-    for directory in topics.database_directory(data_dir, "").glob("*/"):
-        if (local_copy := directory / _local_copy_name(snapshot)).is_dir():
+    for directory in topics.get_database_directory(data_dir, "").glob("*/"):
+        if (local_copy := directory / _format_local_copy_name(snapshot)).is_dir():
             with contextlib.suppress(OSError):
                 copy_files(local_copy, data)
                 if local_copy.is_dir():  # `save_local_copy` renames it before it deletes a file
@@ -78,7 +78,7 @@ def save_local_copy(directory: Path, snapshot: volumes.Snapshot, engine: Engine)
     """
     for former in list(directory.glob(f"{_LOCAL_COPY_PREFIX}*")):
         shutil.rmtree(former.rename(engine.directory / former.name))
-    engine.data.rename(directory / _local_copy_name(snapshot))
+    engine.data.rename(directory / _format_local_copy_name(snapshot))
 
 
 async def unpack_newest(process: Process, database: DatabaseDefined, keys: Keys, data: Path) -> bool:
@@ -106,7 +106,7 @@ async def save(
     return await volumes.Backup(process, database.volume).save(position.lsn, chunks, label=label)
 
 
-async def starts_empty(backup: volumes.Backup, database: DatabaseDefined) -> bool:
+async def can_start_empty(backup: volumes.Backup, database: DatabaseDefined) -> bool:
     """Whether the database can be restored without a snapshot, from an empty server and the log in `backup`."""
     if database.external or (window := await backup.window()).first_lsn > 1:
         return False
@@ -179,7 +179,7 @@ async def catch_up_and_save(
     The server's last transaction must be in the log, or directly before the log's start. Waits until the log's backup
     has that transaction. Raises SixfoldError or OSError; then the server may still run.
     """
-    backup, gtid = volumes.Backup(process, database.volume), await engine.gtid()
+    backup, gtid = volumes.Backup(process, database.volume), await engine.read_gtid()
     while True:
         await backup.update()
         if (end := await read_end_position(backup)) and end.lsn and end.gtid.sequence >= gtid.sequence:
@@ -228,11 +228,11 @@ def list_entries(data: Path) -> list[FileEntry]:
     ]
 
 
-def _purposes(identity: bytes, gtid: str) -> Iterator[str]:
+def _iter_purposes(identity: bytes, gtid: str) -> Iterator[str]:
     return (f"frame {number} of the snapshot {identity.hex()} at {gtid}" for number in itertools.count())
 
 
-def _plaintexts(data: Path) -> Iterator[bytes]:
+def _read_plaintexts(data: Path) -> Iterator[bytes]:
     entries = list_entries(data)
     yield msgspec.json.encode(entries)
     for name, size_bytes in entries:
@@ -250,7 +250,7 @@ async def pack(data: Path, keys: Keys, gtid: str) -> AsyncIterator[bytes]:
     `gtid` is the last transaction in that directory.
     """
     yield (identity := os.urandom(_ID_BYTES))
-    frames = map(keys.seal, _purposes(identity, gtid), _plaintexts(data))
+    frames = map(keys.seal, _iter_purposes(identity, gtid), _read_plaintexts(data))
     while frame := await asyncio.to_thread(next, frames, b""):
         yield len(frame).to_bytes(4) + frame
 
@@ -279,7 +279,7 @@ async def unpack(parts: AsyncIterator[bytes], keys: Keys, gtid: str, data: Path)
     Raises DamagedSnapshotError or OSError.
     """
     reader = _Reader(parts)
-    purposes = _purposes(await reader.read(_ID_BYTES), gtid)
+    purposes = _iter_purposes(await reader.read(_ID_BYTES), gtid)
 
     async def read_frame() -> bytes:
         sealed = await reader.read(int.from_bytes(await reader.read(4)))

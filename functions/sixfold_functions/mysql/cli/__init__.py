@@ -17,7 +17,7 @@ from rich.text import Text
 from sixfold import errors, platform
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
-from sixfold.cli.progress import reporting
+from sixfold.cli.progress import report_waits
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.waits import Wait
@@ -69,7 +69,7 @@ def up(
     """
     topics.check_name(name)
     creation.prepare(ctx)
-    servers = None if replicas is None else creation.server_names(replicas + 1)
+    servers = None if replicas is None else creation.generate_server_names(replicas + 1)
     options = {
         "servers": servers,
         "port": port,
@@ -78,11 +78,11 @@ def up(
         "failover_ms": failover_ms,
     }
     changes = {field: value for field, value in options.items() if value is not None}
-    connection_info = base.run(_up(ctx, name, changes, kms_key))
+    connection_info = base.run(_bring_up(ctx, name, changes, kms_key))
     return Result(connection_info, creation.render_connection_info(connection_info))
 
 
-async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str) -> creation.ConnectionInfo:
+async def _bring_up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: str) -> creation.ConnectionInfo:
     async with base.process(ctx) as process:
         existing = await topics.load_definitions(process.require_bus(), process.registry, deleted=True)
         previous = existing.get(name)
@@ -92,19 +92,21 @@ async def _up(ctx: typer.Context, name: str, changes: dict[str, Any], kms_key: s
             )
             volume = creation.choose_volume_name(name, existing.values())
             arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
-            fields = {"name": name, "origin": name, "servers": creation.server_names(2), **changes}
+            fields = {"name": name, "origin": name, "servers": creation.generate_server_names(2), **changes}
             database = DatabaseDefined(volume=volume, kms_key=arn, data_key=data_key, **fields)
         elif previous.external:
             raise errors.UsageError(f"{name} protects a server of your own; change it with: sixfold mysql protect")
         else:
             database = msgspec.structs.replace(previous, **changes)
             secrets = await keys.unlock(process, database, wait=False)
-            await _change(process, previous, database, [other for other in existing.values() if other is not previous])
+            await _apply_settings(
+                process, previous, database, [other for other in existing.values() if other is not previous]
+            )
         await creation.start(process, database)
         return creation.write_connection_files(process, database, secrets)
 
 
-async def _change(
+async def _apply_settings(
     process: Process, previous: DatabaseDefined, database: DatabaseDefined, others: list[DatabaseDefined]
 ) -> None:
     """Stores a database's new settings, and stops or restarts the processes that the change affects."""
@@ -119,7 +121,7 @@ async def _change(
     await topics.define(process, database)
     for server in set(previous.servers) - set(database.servers):
         await creation.remove_processes(process, [f"mysql.server.{name}.{server}"])
-        shutil.rmtree(topics.database_directory(process.data_dir, name) / "servers" / server, ignore_errors=True)
+        shutil.rmtree(topics.get_database_directory(process.data_dir, name) / "servers" / server, ignore_errors=True)
     if msgspec.structs.replace(previous, servers=database.servers, port=database.port) != database:
         running = await creation.list_processes(process, name)
         primary = client.find_primary(await client.load_server_reports(process, previous))
@@ -185,7 +187,7 @@ async def list_all(process: Process) -> Result:
 
     Example:  sixfold mysql list
     """
-    statuses = await client.statuses(process)
+    statuses = await client.list_statuses(process)
     table = Table("database", "address", "primary", "replicas", "quorum", box=None)
     for database_status in statuses:
         replicas = sum(server.role == election.REPLICA for server in database_status.servers)
@@ -243,20 +245,20 @@ def shell(
                 with open(creation.write_connection_files(process, database, secrets).options_file, "rb") as file:  # noqa: ASYNC230
                     return file.read()
             primary = await client.wait_for_primary(process, database, timeout_s=10.0)
-            data = topics.database_directory(process.data_dir, database.name) / "servers" / primary.server / "data"
+            data = topics.get_database_directory(process.data_dir, database.name) / "servers" / primary.server / "data"
             if not data.is_dir():
                 raise DatabaseError(f"the primary runs at {primary.host}; use --operator there")
             directory = platform.open_path(data)  # the whole path may be too long for a socket's address
             os.set_inheritable(directory, True)
-            login = f"user={engine.OPERATOR}\npassword={secrets.password(engine.OPERATOR)}"
-            return f"[client]\nsocket={platform.descriptor_path(directory) / engine.SOCKET}\n{login}\n".encode()
+            login = f"user={engine.OPERATOR}\npassword={secrets.derive_password(engine.OPERATOR)}"
+            return f"[client]\nsocket={platform.get_descriptor_path(directory) / engine.SOCKET}\n{login}\n".encode()
 
     content = base.run(build_options())
-    with reporting():
+    with report_waits():
         programs = engine.find_programs()
-    with keys.memory_file(content) as descriptor:
+    with keys.open_memory_file(content) as descriptor:
         os.set_inheritable(descriptor, True)
-        argv = [programs.path("mariadb"), f"--defaults-file={platform.descriptor_path(descriptor)}"]
+        argv = [programs.path("mariadb"), f"--defaults-file={platform.get_descriptor_path(descriptor)}"]
         argv += [f"--execute={execute}"] if execute else []
         os.execve(argv[0], argv, {**os.environ, **programs.environment})  # noqa: S606 (no shell is wanted)
 
@@ -293,10 +295,13 @@ async def delete(
                     [process_name for process_name in names if process_name.startswith("mysql.storage.") == storage],
                 )
         await volumes.delete_volume(bus, process.data_dir, database.volume)
-        own_topics = {topics.servers_topic(database.name).name, progress.checkpoint_topic(database.name).name}
+        own_topics = {
+            topics.build_servers_topic(database.name).name,
+            progress.build_checkpoint_topic(database.name).name,
+        }
         for topic in own_topics.intersection(await bus.topics()):
             await bus.delete_topic(topic)
         await asyncio.to_thread(
-            shutil.rmtree, topics.database_directory(process.data_dir, database.name), ignore_errors=True
+            shutil.rmtree, topics.get_database_directory(process.data_dir, database.name), ignore_errors=True
         )
     return Result({"deleted": name}, f"database {name} is deleted")

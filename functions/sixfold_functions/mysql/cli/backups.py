@@ -77,7 +77,7 @@ async def _load_backup_status(process: Process, database: DatabaseDefined) -> Ba
     backup = volumes.Backup(process, database.volume)
     window, stored = await backup.window(), await backup.all()
     earliest_ms = window.earliest_ms
-    if not await snapshots.starts_empty(backup, database):
+    if not await snapshots.can_start_empty(backup, database):
         earliest_ms = stored[0].committed_ms if stored else 0
     return BackupStatus(
         name=database.name,
@@ -103,10 +103,12 @@ def format_check(check: DatabaseBackupChecked | None) -> Text:
     """Says how the last check of a backup ended."""
     if check is None:
         return Text("no restore was tried yet")
-    when = clock.format_ms(check.at_ms // 1000 * 1000)
+    checked_at = clock.format_ms(check.at_ms // 1000 * 1000)
     if check.error:
-        return Text(f"the restore at {when} failed: {check.error}", "red")
-    return Text(f"a restore up to {check.gtid or 'the start'} worked at {when}, in {check.duration_ms / 1000:.1f} s")
+        return Text(f"the restore at {checked_at} failed: {check.error}", "red")
+    return Text(
+        f"a restore up to {check.gtid or 'the start'} worked at {checked_at}, in {check.duration_ms / 1000:.1f} s"
+    )
 
 
 def _render_status(status: BackupStatus) -> Table:
@@ -239,7 +241,7 @@ def _create_from_backup(
                 name=new,
                 volume=creation.choose_volume_name(new, existing.values()),
                 port=creation.find_free_port("127.0.0.1", existing.values(), port),
-                servers=creation.server_names(replicas + 1),
+                servers=creation.generate_server_names(replicas + 1),
                 **{field: getattr(source, field) for field in _INHERITED},
             )
             secrets = await keys.unlock(process, source, wait=False)

@@ -21,7 +21,7 @@ from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.iam.client import operator_credentials
+from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms import client as kms
 from sixfold_functions.mysql import client, endpoint, engine, member, server, topics
 from sixfold_functions.mysql.errors import EngineError
@@ -62,10 +62,10 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 def prepare(ctx: typer.Context) -> None:
     """Makes sure that MariaDB is installed and that Sixfold is running. Raises SixfoldError or `typer.Exit`."""
-    with progress.reporting():
+    with progress.report_waits():
         engine.find_programs()
-    if base.running_system(ctx) is None:
-        settings = base.settings(ctx)
+    if base.find_running_system(ctx) is None:
+        settings = base.get_settings(ctx)
         location_args = ("--data-dir", str(settings.data_dir), "--bus", settings.bus_url)
         apps = [arg for app in settings.apps for arg in ("--app", app)]
         command = (sys.executable, "-P", "-m", "sixfold", *location_args, *apps, "up", "--detach", "--json")
@@ -74,7 +74,7 @@ def prepare(ctx: typer.Context) -> None:
         output.errors.print("started the system; stop it with: sixfold down")
 
 
-def server_names(count: int) -> list[str]:
+def generate_server_names(count: int) -> list[str]:
     """Returns names for `count` servers: a, b, c and so on."""
     return list(string.ascii_lowercase[:count])
 
@@ -115,8 +115,8 @@ async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_k
 
     Returns the ARN of the KMS key, the encrypted data key, and the secrets that are derived from the data key.
     """
-    async with await base.gateway_client(ctx) as gateway:
-        credentials = await operator_credentials(gateway)
+    async with await base.open_gateway_client(ctx) as gateway:
+        credentials = await fetch_operator_credentials(gateway)
     async with kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service:
         try:
             response = await service.generate_data_key(kms_key, {"database": name})
@@ -180,17 +180,23 @@ async def remove_processes(process: Process, names: Collection[str]) -> None:
 
 def write_connection_files(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:
     """Writes the password, CA certificate and option files that MySQL clients need to connect, with mode 0600."""
-    directory, user = topics.database_directory(process.data_dir, database.name), server.ADMIN
+    directory, user = topics.get_database_directory(process.data_dir, database.name), server.ADMIN
     host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(database.host, database.host)  # noqa: S104 (nothing listens here)
-    schema, ca_file = topics.schema_name(database), directory / "ca.pem"
+    schema, ca_file = topics.get_schema_name(database), directory / "ca.pem"
 
     def format_options(user: str, port: int) -> str:
-        lines = f"host={host}", f"port={port}", f"user={user}", f"password={keys.password(user)}", f"ssl-ca={ca_file}"
+        lines = (
+            f"host={host}",
+            f"port={port}",
+            f"user={user}",
+            f"password={keys.derive_password(user)}",
+            f"ssl-ca={ca_file}",
+        )
         return "\n".join(("[client]", *lines, ""))
 
     private_files.make_directory(directory)
     for name, text in {
-        "password": keys.password(user),
+        "password": keys.derive_password(user),
         "ca.pem": keys.ca_pem.decode(),
         "client.cnf": f"{format_options(user, database.port)}[mysql]\ndatabase={schema}\n",
         "replica.cnf": format_options(member.REPLICA_USER, database.port + 2),

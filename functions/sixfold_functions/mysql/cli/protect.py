@@ -93,7 +93,7 @@ def protect_server(
     topics.check_name(name or DEFAULT_NAME)
     server = _parse_server(address, user, ca_file)
     password = _read_password(password_file, user)
-    with progress.reporting():
+    with progress.report_waits():
         version = engine.find_programs().version("mariadbd")
     checks, state = base.run(_examine(server, password, version))
     has_failed = any(check.state == "failed" for check in checks)
@@ -219,7 +219,12 @@ async def _protect(
             volume = creation.choose_volume_name(name, existing.values())
             arn, data_key, secrets = await creation.create_data_key(ctx, process, name, kms_key)
             database = DatabaseDefined(
-                name=name, origin=name, volume=volume, kms_key=arn, data_key=data_key, servers=creation.server_names(2)
+                name=name,
+                origin=name,
+                volume=volume,
+                kms_key=arn,
+                data_key=data_key,
+                servers=creation.generate_server_names(2),
             )
         sealed = secrets.seal(protect.PASSWORD, password.encode())
         database = msgspec.structs.replace(database, external=msgspec.structs.replace(server, sealed_password=sealed))
@@ -237,7 +242,7 @@ async def _protect(
         if not await volumes.Snapshots(process, database.volume).all():
             await _create_first_snapshot(process, database, secrets, server, password)
             await _wait_for_recorder(process, database, server, password)
-        async with protect.connect(server, password) as connection, protect.response_timeout():
+        async with protect.connect(server, password) as connection, protect.limit_response_time():
             await connection.execute(f"SET GLOBAL {protect.SEMI_SYNC}=ON")
         output.errors.print("commits of the server now wait for Sixfold")
         started_at_ms = clocks.now_ms(process.clock)
@@ -294,7 +299,7 @@ async def _create_first_snapshot(
 
     Loads the dump into a new MariaDB, and stores that MariaDB's data. The dump itself is never written to disk.
     """
-    home = topics.database_directory(process.data_dir, database.name)
+    home = topics.get_database_directory(process.data_dir, database.name)
     private_files.make_directory(home)
     lock, directory = FileLock(home / "dump.lock"), home / "dump"
     try:
@@ -311,9 +316,11 @@ async def _create_first_snapshot(
             wait.update("storing it")
             async with protect.connect(server, password) as connection:
                 last = binlog.parse_gtid((await protect.read_state(connection)).position)
-            if (await protect.read_log(TransactionLog(process, database.volume, secrets), await scratch.gtid(), last))[
-                1
-            ]:
+            if (
+                await protect.read_log(
+                    TransactionLog(process, database.volume, secrets), await scratch.read_gtid(), last
+                )
+            )[1]:
                 raise DatabaseError(
                     "tables or users were changed during the dump, so it may be inconsistent; run this again"
                 )
@@ -344,12 +351,12 @@ async def _load(
     Calls `on_progress` with the number of bytes copied so far.
     """
     async with contextlib.AsyncExitStack() as stack:
-        ca_file = stack.enter_context(keys.memory_file(server.ca_pem.encode()))
+        ca_file = stack.enter_context(keys.open_memory_file(server.ca_pem.encode()))
 
         async def spawn(program: str, login: bytes, *args: str, stdin: int, stdout: int) -> asyncio.subprocess.Process:
-            options = stack.enter_context(keys.memory_file(login))
+            options = stack.enter_context(keys.open_memory_file(login))
             child = await asyncio.create_subprocess_exec(
-                *(scratch.programs.path(program), f"--defaults-file={platform.descriptor_path(options)}", *args),
+                *(scratch.programs.path(program), f"--defaults-file={platform.get_descriptor_path(options)}", *args),
                 stdin=stdin,
                 stdout=stdout,
                 stderr=log,
@@ -360,14 +367,14 @@ async def _load(
             stack.push_async_callback(_kill_child, child)
             return child
 
-        log = stack.enter_context(keys.memory_file(b""))  # not on disk: an error's text may contain user data
+        log = stack.enter_context(keys.open_memory_file(b""))  # not on disk: an error's text may contain user data
         source = _format_option_file(
             host=server.host, port=server.port, protocol="tcp", user=server.user, password=password
         )
-        ca_path = platform.descriptor_path(ca_file)
+        ca_path = platform.get_descriptor_path(ca_file)
         tls = (f"--ssl-ca={ca_path}", "--ssl-verify-server-cert") if server.ca_pem else ("--skip-ssl",)
         target = _format_option_file(
-            socket=engine.SOCKET, user=engine.OPERATOR, password=secrets.password(engine.OPERATOR)
+            socket=engine.SOCKET, user=engine.OPERATOR, password=secrets.derive_password(engine.OPERATOR)
         )
         dump = await spawn("mariadb-dump", source, *tls, *_DUMP, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
         load = await spawn("mariadb", target, *_LOAD, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
@@ -401,7 +408,7 @@ async def release(process: Process, database: DatabaseDefined, *, force: bool) -
     try:
         with Wait("turning semi-synchronous commits off"):
             _, password, _ = _decrypt_login(server, await keys.unlock(process, database, wait=False))
-            async with protect.connect(server, password) as connection, protect.response_timeout():
+            async with protect.connect(server, password) as connection, protect.limit_response_time():
                 await connection.execute(RELEASE)
         message = "commits of the server no longer wait"
     except errors.SixfoldError as error:

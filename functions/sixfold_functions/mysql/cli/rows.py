@@ -111,7 +111,7 @@ def _parse_table_name(database: DatabaseDefined, text: str) -> tables.Name:
     schema, _, table = text.rpartition(".")
     if schema in _SYSTEM_SCHEMAS:
         raise errors.UsageError(f"expected a table of your own, found one in MariaDB's schema {schema}")
-    return schema or topics.schema_name(database), table
+    return schema or topics.get_schema_name(database), table
 
 
 def _find_subscription(database: DatabaseDefined, name: tables.Name) -> RowSubscription | None:
@@ -143,7 +143,7 @@ async def _add(
     start = former or RowSubscription(
         schema=name[0],
         table=name[1],
-        topic=topic or _default_topic(database, name),
+        topic=topic or _format_default_topic(database, name),
         added_ms=now_ms,
         after_gtid=None if snapshot else str(gtid),
     )
@@ -154,7 +154,7 @@ async def _add(
         period=definition.period,
     )
     if former is None:
-        spec = publisher.table_topic(subscription)
+        spec = publisher.build_table_topic(subscription)
         validation.check_topic(spec)
         await _check_new(process, database, spec.name)
         if spec.name not in await process.require_bus().topics():
@@ -173,8 +173,8 @@ async def _add(
     return AddResult(table=".".join(name), topic=subscription.topic, module=module, warnings=warnings)
 
 
-def _default_topic(database: DatabaseDefined, name: tables.Name) -> str:
-    parts = name[1:] if name[0] == topics.schema_name(database) else name
+def _format_default_topic(database: DatabaseDefined, name: tables.Name) -> str:
+    parts = name[1:] if name[0] == topics.get_schema_name(database) else name
     return ".".join((database.name, *(re.sub(r"[^A-Za-z0-9_-]", "_", part) for part in parts)))
 
 

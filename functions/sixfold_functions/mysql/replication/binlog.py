@@ -68,7 +68,7 @@ def parse_statement(event: bytes) -> bytes:
     return event[HEADER.size + 13 + status_bytes + schema_bytes + 1 : -CHECKSUM_BYTES]
 
 
-def ends_transaction(event: bytes, *, standalone: bool) -> bool:
+def is_transaction_end(event: bytes, *, standalone: bool) -> bool:
     """Whether the binlog event `event` is the last one of its transaction.
 
     `event` must come after the transaction's GTID event. `standalone` is True for a single statement, such as DDL.

@@ -100,7 +100,7 @@ class BinlogServer:
             if connection and isinstance(error, DatabaseError):  # after other errors, the replica connects again
                 with contextlib.suppress(ProtocolError):
                     code = ER_CANNOT_READ_BINLOG if user else ER_ACCESS_DENIED
-                    connection.send(protocol.error_packet(code, str(error)))
+                    connection.send(protocol.build_error_packet(code, str(error)))
                     connection.writer.close()
         finally:
             self._logging_in.pop(peer, None)
@@ -117,7 +117,7 @@ class BinlogServer:
         loop, flags = asyncio.get_running_loop(), protocol.CAPABILITIES | protocol.CLIENT_SSL
         middle = struct.pack("<I8sxHBHHB10x", 1, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21)
         greeting = b"\x0a" + binlog.VERSION + b"\0" + middle + seed[8:] + b"\0" + protocol.NATIVE_PASSWORD + b"\0"
-        await loop.sock_sendall(peer, protocol.frame(greeting, 0))
+        await loop.sock_sendall(peer, protocol.build_packet(greeting, 0))
         request = b""
         while len(request) < _TLS_REQUEST_BYTES and (
             more := await loop.sock_recv(peer, _TLS_REQUEST_BYTES - len(request))
@@ -125,8 +125,8 @@ class BinlogServer:
             request += more
         if not int.from_bytes(request[4:6], "little") & protocol.CLIENT_SSL:
             await loop.sock_recv(peer, REQUEST_BYTES_MAX)  # with unread bytes, closing would discard the response
-            rejection = protocol.error_packet(ER_ACCESS_DENIED, "expected TLS; add MASTER_SSL=1 to CHANGE MASTER")
-            await loop.sock_sendall(peer, protocol.frame(rejection, 2))
+            rejection = protocol.build_error_packet(ER_ACCESS_DENIED, "expected TLS; add MASTER_SSL=1 to CHANGE MASTER")
+            await loop.sock_sendall(peer, protocol.build_packet(rejection, 2))
             raise ProtocolError("the replica does not use TLS")
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         reader = asyncio.StreamReader()
@@ -160,11 +160,11 @@ class BinlogServer:
                     prefix = b"\0\xef\0"
                 connection.send(protocol.OK_PACKET)
             elif "UNIX_TIMESTAMP" in text:
-                connection.send(*protocol.result_packets([str(self._log.now_ms() // 1000)]))
+                connection.send(*protocol.build_result_packets([str(self._log.now_ms() // 1000)]))
             elif values := next((values for keyword, values in _QUERY_RESPONSES.items() if keyword in text), None):
-                connection.send(*protocol.result_packets(values))
+                connection.send(*protocol.build_result_packets(values))
             else:
-                connection.send(protocol.error_packet(ER_UNKNOWN_VARIABLE, "a binlog server runs no queries"))
+                connection.send(protocol.build_error_packet(ER_UNKNOWN_VARIABLE, "a binlog server runs no queries"))
             await connection.drain()
         if after is None:
             raise DatabaseError("the binlog server has no files; add MASTER_USE_GTID=slave_pos to CHANGE MASTER")

@@ -233,7 +233,7 @@ class TransactionLog:
         ) as client:
             while True:
                 with contextlib.suppress(volumes.NodeUnavailableError):
-                    return await self.search(client.node_client, *await client.durable(), gtid)
+                    return await self.search(client.node_client, *await client.fetch_durable_point(), gtid)
                 await process.clock.sleep(RETRY_S)
 
     async def search(

@@ -103,7 +103,7 @@ class Connection:
         sequence, packets = 0 if first else self._sequence, []
         for payload in payloads:
             for offset in range(0, len(payload) + 1, PACKET_BYTES_MAX):
-                packets.append(frame(payload[offset : offset + PACKET_BYTES_MAX], sequence))
+                packets.append(build_packet(payload[offset : offset + PACKET_BYTES_MAX], sequence))
                 sequence += 1
         self._sequence = sequence
         if self.writer.is_closing():
@@ -122,7 +122,7 @@ class Connection:
         return raise_if_error(await self.receive())
 
     async def start_query(self, statement: str) -> list[str]:
-        """Sends one statement. Returns the names of its columns; if it has any, call `next_row`. Raises SqlError."""
+        """Sends one statement. Returns the names of its columns; if it has any, call `read_row`. Raises SqlError."""
         self.send(bytes([COM_QUERY]) + statement.encode(), first=True)
         count = read_length(await self.read_packet(), 0)[0]
         # A column's definition starts with its catalog, its schema, two names of its table, and its own name.
@@ -131,7 +131,7 @@ class Connection:
             await self.read_packet()  # EOF
         return names
 
-    async def next_row(self) -> Row | None:
+    async def read_row(self) -> Row | None:
         """Returns the next row of the result, or None at its end. Raises SqlError."""
         packet = await self.read_packet()
         return None if packet[0] == EOF and len(packet) < 9 else _parse_fields(packet)
@@ -139,7 +139,7 @@ class Connection:
     async def query(self, statement: str) -> list[dict[str, str]]:
         """Runs one statement with a small result. Returns its rows as text, with "" for NULL. Raises SqlError."""
         names, rows = await self.start_query(statement), []
-        while names and (row := await self.next_row()) is not None:
+        while names and (row := await self.read_row()) is not None:
             rows.append({name: (value or b"").decode(errors="replace") for name, value in zip(names, row, strict=True)})
         return rows
 
@@ -153,7 +153,7 @@ class Connection:
             await self.query(statement)
 
 
-def frame(part: bytes, sequence: int) -> bytes:
+def build_packet(part: bytes, sequence: int) -> bytes:
     """Returns a MySQL protocol packet with the payload `part` and the sequence number `sequence`."""
     return (len(part) | (sequence & 255) << 24).to_bytes(4, "little") + part
 
@@ -206,7 +206,7 @@ async def connect(
     """Logs in at a host and port, or at a Unix socket. Raises SqlError or ProtocolError."""
     try:
         if isinstance(address, Path):
-            with platform.socket_address(address) as path:
+            with platform.open_socket_address(address) as path:
                 streams = await asyncio.open_unix_connection(path, limit=READ_BYTES)
         else:
             streams = await asyncio.open_connection(*address, limit=READ_BYTES)
@@ -257,12 +257,12 @@ OK_PACKET = b"\0\0\0\x02\0\0\0"
 EOF_PACKET = b"\xfe\0\0\x02\0"
 
 
-def error_packet(code: int, message: str) -> bytes:
+def build_error_packet(code: int, message: str) -> bytes:
     """Returns an error packet."""
     return struct.pack("<BH", ERR, code) + b"#HY000" + message.encode()
 
 
-def result_packets(values: Iterable[str]) -> list[bytes]:
+def build_result_packets(values: Iterable[str]) -> list[bytes]:
     """Returns the packets of a result with one row of text values, each shorter than 251 bytes."""
     row = [value.encode() for value in values]
     column = b"\x03def\0\0\0\x05value\0\x0c" + struct.pack("<HIBHB2x", UTF8MB4, 255, 253, 0, 0)

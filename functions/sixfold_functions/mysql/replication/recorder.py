@@ -71,7 +71,7 @@ class BinlogAssembler:
             self._start_transaction(event)
         elif self._open_gtid is not None:
             self._events += event
-            if binlog.ends_transaction(event, standalone=self._standalone):
+            if binlog.is_transaction_end(event, standalone=self._standalone):
                 self._gtid, self._open_gtid, self._complete_bytes = self._open_gtid, None, len(self._events)
         if self._is_ack_requested and self._open_gtid is None:
             self._acknowledgement = struct.pack("<BQ", _SEMI_SYNC, self._position) + self._file

@@ -89,12 +89,16 @@ async def open_connection(
 async def _connect(process: Process, database: DatabaseDefined, keys: Keys) -> protocol.Connection:
     primary = await client.wait_for_primary(process, database, timeout_s=PRIMARY_TIMEOUT_S)
     socket = (
-        topics.database_directory(process.data_dir, database.name) / "servers" / primary.server / "data" / engine.SOCKET
+        topics.get_database_directory(process.data_dir, database.name)
+        / "servers"
+        / primary.server
+        / "data"
+        / engine.SOCKET
     )
     if socket.exists():  # this works for all schemas, and after the user has changed the password of `admin`
-        return await protocol.connect(socket, engine.OPERATOR, keys.password(engine.OPERATOR))
+        return await protocol.connect(socket, engine.OPERATOR, keys.derive_password(engine.OPERATOR))
     address = primary.host, primary.port
-    return await protocol.connect(address, server.ADMIN, keys.password(server.ADMIN), keys.client_context())
+    return await protocol.connect(address, server.ADMIN, keys.derive_password(server.ADMIN), keys.client_context())
 
 
 async def start_snapshot(primary: protocol.Connection) -> Gtid:
@@ -108,11 +112,11 @@ async def start_snapshot(primary: protocol.Connection) -> Gtid:
     return binlog.parse_gtid(gtid)
 
 
-def _identifier(*parts: str) -> str:
+def _quote_identifier(*parts: str) -> str:
     return ".".join("`" + part.replace("`", "``") + "`" for part in parts)
 
 
-def _table_condition(name: Name, schema_column: str = "table_schema") -> str:
+def _format_table_condition(name: Name, schema_column: str = "table_schema") -> str:
     return f"{schema_column}={protocol.quote(name[0])} AND table_name={protocol.quote(name[1])}"
 
 
@@ -121,15 +125,15 @@ async def read_definition(primary: protocol.Connection, name: Name) -> TableDefi
 
     Nobody can alter the table until the connection's current transaction ends.
     """
-    await primary.execute(f"SELECT 1 FROM {_identifier(*name)} LIMIT 0")
+    await primary.execute(f"SELECT 1 FROM {_quote_identifier(*name)} LIMIT 0")
     (engine_name,) = await primary.values(
-        f"SELECT engine FROM information_schema.tables WHERE {_table_condition(name)}"
+        f"SELECT engine FROM information_schema.tables WHERE {_format_table_condition(name)}"
     )
     if engine_name != "InnoDB":
         raise RowError(f"expected that {'.'.join(name)} is an InnoDB table, found {engine_name or 'a view'}")
     column_rows = await primary.query(
         "SELECT column_name AS name, data_type AS type, character_set_name AS charset, column_key AS in_key, "
-        f"generation_expression AS made FROM information_schema.columns WHERE {_table_condition(name)} "
+        f"generation_expression AS made FROM information_schema.columns WHERE {_format_table_condition(name)} "
         "ORDER BY ordinal_position"
     )
     period = [
@@ -140,16 +144,16 @@ async def read_definition(primary: protocol.Connection, name: Name) -> TableDefi
     columns_by_name = {row["name"]: row for row in column_rows if row not in period}
     types = {column: _resolve_type(row) for column, row in columns_by_name.items()}
     # MariaDB lists first the key that it uses as the primary one.
-    indexes = await primary.query(f"SHOW INDEX FROM {_identifier(*name)}")
+    indexes = await primary.query(f"SHOW INDEX FROM {_quote_identifier(*name)}")
     first_index_columns = [row["Column_name"] for row in indexes if row["Key_name"] == indexes[0]["Key_name"]]
     key = tuple(column for column in first_index_columns if column in columns_by_name)
     key = key if all(columns_by_name[column]["in_key"] == "PRI" for column in key) else ()
-    selected = ", ".join(expression.format(_identifier(column)) for column, (_, expression) in types.items())
+    selected = ", ".join(expression.format(_quote_identifier(column)) for column, (_, expression) in types.items())
     # Rows are read in the table's own order. That needs no sorting, and a repeated snapshot gives a row the same id.
     return TableDefinition(
         Table(tuple((column, kind) for column, (kind, _) in types.items()), key),
         [row["name"] for row in period] or ([] if _PERIOD[1] in columns_by_name else _PERIOD),
-        f"SELECT {selected} FROM {_identifier(*name)} USE INDEX ()",
+        f"SELECT {selected} FROM {_quote_identifier(*name)} USE INDEX ()",
     )
 
 
@@ -167,7 +171,7 @@ async def find_cascades(primary: protocol.Connection, name: Name) -> list[str]:
     """
     constraints = await primary.query(
         "SELECT constraint_name AS name FROM information_schema.referential_constraints "
-        f"WHERE {_table_condition(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
+        f"WHERE {_format_table_condition(name, 'constraint_schema')} AND CONCAT(update_rule, delete_rule) RLIKE 'CASCADE|SET'"
     )
     return [row["name"] for row in constraints]
 
@@ -176,7 +180,7 @@ async def read_rows(primary: protocol.Connection, definition: TableDefinition) -
     """Yields all rows of a table. The server sends them only as fast as the caller reads them."""
     parsers = [(name, columns.PARSERS[kind]) for name, kind in definition.table.columns]
     await primary.start_query(definition.select)
-    while (texts := await primary.next_row()) is not None:
+    while (texts := await primary.read_row()) is not None:
         try:
             row = {
                 name: None if text is None else parse(text) for (name, parse), text in zip(parsers, texts, strict=True)

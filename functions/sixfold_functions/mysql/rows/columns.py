@@ -95,7 +95,7 @@ def get_charset(collation: int) -> str:
     return charset
 
 
-def text_decoder(collation: int) -> Callable[[bytes], str]:
+def build_text_decoder(collation: int) -> Callable[[bytes], str]:
     """Returns a function that decodes text of this collation. Raises RowError."""
     charset = "utf8mb4" if collation == BINARY else get_charset(collation)  # an ENUM may be binary
     if charset == "latin1":
@@ -121,28 +121,28 @@ def inflate(data: bytes) -> bytes:
     return zlib.decompress(data[1 + (data[0] & 7) :], -zlib.MAX_WBITS if data[0] & 8 else zlib.MAX_WBITS)
 
 
-def integer_reader(size: int, *, signed: bool) -> Reader:
+def build_integer_reader(size: int, *, signed: bool) -> Reader:
     """Returns a function that reads an integer of `size` bytes from a row in the binlog."""
     return lambda data, offset: (int.from_bytes(data[offset : offset + size], "little", signed=signed), offset + size)
 
 
-def bit_reader(size: int) -> Reader:
+def build_bit_reader(size: int) -> Reader:
     """Returns a function that reads a BIT value of `size` bytes from a row in the binlog."""
     return lambda data, offset: (int.from_bytes(data[offset : offset + size]), offset + size)
 
 
-def float_reader(size: int) -> Reader:
+def build_float_reader(size: int) -> Reader:
     """Returns a function that reads a FLOAT or DOUBLE of `size` bytes from a row in the binlog."""
     unpack = struct.Struct("<f" if size == 4 else "<d").unpack_from
     return lambda data, offset: (unpack(data, offset)[0], offset + size)
 
 
 def read_year(data: bytes, offset: int) -> tuple[int, int]:
-    """Reads a value of the SQL type YEAR at the offset `offset` of `data`. Returns the year and the next offset."""
+    """Reads a value of the SQL type YEAR at `offset` of `data`. Returns the year and the next offset."""
     return data[offset] and 1900 + data[offset], offset + 1
 
 
-def decimal_reader(precision: int, scale: int) -> Reader:
+def build_decimal_reader(precision: int, scale: int) -> Reader:
     """Returns a function that reads a DECIMAL from a row in the binlog, as text.
 
     The digits on each side of the decimal point are stored in groups of nine; the outermost group may be shorter. The
@@ -168,24 +168,24 @@ def decimal_reader(precision: int, scale: int) -> Reader:
     return read
 
 
-def _days(year: int, month: int, day: int) -> int | None:
+def _to_epoch_days(year: int, month: int, day: int) -> int | None:
     try:
         return datetime.date(year, month, day).toordinal() - _EPOCH_DAY
     except ValueError:
         return None  # MariaDB allows dates such as 2026-00-00
 
 
-def _micros(hours: int, minutes: int, seconds: int, micros: int) -> int:
+def _to_micros(hours: int, minutes: int, seconds: int, micros: int) -> int:
     return (hours * 3600 + minutes * 60 + seconds) * 10**6 + micros
 
 
 def read_date(data: bytes, offset: int) -> tuple[int | None, int]:
     """Decodes a DATE at the index `offset`. Returns the days since 1970 (None if invalid) and the index after the value."""
     packed = int.from_bytes(data[offset : offset + 3], "little")
-    return _days(packed >> 9, packed >> 5 & 15, packed & 31), offset + 3
+    return _to_epoch_days(packed >> 9, packed >> 5 & 15, packed & 31), offset + 3
 
 
-def temporal_reader(kind: ColumnKind, places: int) -> Reader:
+def build_temporal_reader(kind: ColumnKind, places: int) -> Reader:
     """Returns a function that reads a DATETIME, TIMESTAMP or TIME with `places` digits after the seconds."""
     fraction_bytes = (places + 1) // 2
     size = {ColumnKind.DATETIME: 5, ColumnKind.TIMESTAMP: 4, ColumnKind.TIME: 3}[kind] + fraction_bytes
@@ -198,24 +198,26 @@ def temporal_reader(kind: ColumnKind, places: int) -> Reader:
         if kind is ColumnKind.TIMESTAMP:
             return integer_part * 10**6 + fraction * unit or None, offset + size
         if kind is ColumnKind.TIME:
-            micros = _micros(integer_part >> 12, integer_part >> 6 & 63, integer_part & 63, fraction * unit)
+            micros = _to_micros(integer_part >> 12, integer_part >> 6 & 63, integer_part & 63, fraction * unit)
             return -micros if packed < 0 else micros, offset + size
-        days = _days(*divmod(integer_part >> 22, 13), integer_part >> 17 & 31)
+        days = _to_epoch_days(*divmod(integer_part >> 22, 13), integer_part >> 17 & 31)
         if days is None:
             return None, offset + size
-        return _micros(
+        return _to_micros(
             24 * days + (integer_part >> 12 & 31), integer_part >> 6 & 63, integer_part & 63, fraction * unit
         ), offset + size
 
     return read
 
 
-def string_reader(length_bytes: int, collation: int, *, padded_to: int = 0, is_compressed: bool = False) -> Reader:
+def build_string_reader(
+    length_bytes: int, collation: int, *, padded_to: int = 0, is_compressed: bool = False
+) -> Reader:
     """Returns a function that reads text or bytes with a length prefix from a row in the binlog.
 
     Bytes are padded with zeros to the length `padded_to`, because the binlog omits the trailing zeros of a BINARY.
     """
-    decode = None if collation == BINARY else text_decoder(collation)
+    decode = None if collation == BINARY else build_text_decoder(collation)
 
     def read(data: bytes, offset: int) -> tuple[str | bytes, int]:
         start = offset + length_bytes
@@ -226,7 +228,7 @@ def string_reader(length_bytes: int, collation: int, *, padded_to: int = 0, is_c
     return read
 
 
-def enum_reader(size: int, members: Sequence[str]) -> Reader:
+def build_enum_reader(size: int, members: Sequence[str]) -> Reader:
     """Returns a function that reads an ENUM. Number 0 is the empty text, which MariaDB stores for an invalid value."""
     values = ("", *members)
     return lambda data, offset: (values[int.from_bytes(data[offset : offset + size], "little")], offset + size)
@@ -253,8 +255,8 @@ def _parse_numbers(text: bytes) -> list[int]:
 
 def _parse_datetime(text: bytes) -> int | None:
     year, month, day, hours, *rest = _parse_numbers(text)
-    days = _days(year, month, day)
-    return None if days is None else _micros(24 * days + hours, *rest)
+    days = _to_epoch_days(year, month, day)
+    return None if days is None else _to_micros(24 * days + hours, *rest)
 
 
 PARSERS: dict[ColumnKind, Callable[[bytes], Any]] = {
@@ -264,9 +266,9 @@ PARSERS: dict[ColumnKind, Callable[[bytes], Any]] = {
     ColumnKind.TEXT: bytes.decode,
     ColumnKind.BYTES: bytes,
     ColumnKind.SET: lambda text: text.decode().split(",") if text else [],
-    ColumnKind.DATE: lambda text: _days(*_parse_numbers(text)[:3]),
+    ColumnKind.DATE: lambda text: _to_epoch_days(*_parse_numbers(text)[:3]),
     ColumnKind.DATETIME: _parse_datetime,
     ColumnKind.TIMESTAMP: _parse_datetime,
-    ColumnKind.TIME: lambda text: _micros(*_parse_numbers(text)) * (-1 if text.startswith(b"-") else 1),
+    ColumnKind.TIME: lambda text: _to_micros(*_parse_numbers(text)) * (-1 if text.startswith(b"-") else 1),
 }
 """Parsers for the text values in a query's result. The session must use utf8mb4 and UTC."""

@@ -98,7 +98,7 @@ class RowChange(NamedTuple):
     at_ms: int
 
 
-def _avro_name(name: str) -> str:
+def _to_avro_name(name: str) -> str:
     return re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)
 
 
@@ -117,7 +117,7 @@ def _make_unique(names: dict[str, str]) -> dict[str, str]:
     return unique_names
 
 
-def _field(name: str, avro_type: Any, *, optional: bool) -> avro.Schema:
+def _build_field(name: str, avro_type: Any, *, optional: bool) -> avro.Schema:
     return (
         {"name": name, "type": ["null", avro_type], "default": None} if optional else {"name": name, "type": avro_type}
     )
@@ -129,14 +129,14 @@ class Envelope:
     def __init__(self, database: str, subscription: RowSubscription, table: Table) -> None:
         self._subscription = subscription
         self._key = table.key
-        self._names = _make_unique({name: _avro_name(name) for name, _ in table.columns})
+        self._names = _make_unique({name: _to_avro_name(name) for name, _ in table.columns})
         integers = [name for name, kind in table.columns if kind is ColumnKind.INTEGER]
         self._as_string = [name for name in integers if name in subscription.as_string]
         self._longs = [name for name in integers if name not in subscription.as_string]
         self._types = {
             name: _TYPES[ColumnKind.TEXT if name in self._as_string else kind] for name, kind in table.columns
         }
-        self.schemas = {"value": self._value_schema()} | ({"key": self._key_schema()} if table.key else {})
+        self.schemas = {"value": self._build_value_schema()} | ({"key": self._build_key_schema()} if table.key else {})
         """The schemas by the suffix of their subject in a schema registry: `value` and `key`."""
         self.prefixes: dict[str, bytes] = {}
         """For each schema, the bytes with its id that come before the Avro body. The caller sets them."""
@@ -146,31 +146,33 @@ class Envelope:
         self._origin = f"/mysql/{database}/{subscription.topic}"
 
     def _record(self, name: str, fields: list[avro.Schema], namespace: str = "") -> avro.Schema:
-        namespace = namespace or ".".join(_avro_name(part) or "_" for part in self._subscription.topic.split("."))
+        namespace = namespace or ".".join(_to_avro_name(part) or "_" for part in self._subscription.topic.split("."))
         return {"type": "record", "name": name, "namespace": namespace, "fields": fields}
 
-    def _key_schema(self) -> avro.Schema:
+    def _build_key_schema(self) -> avro.Schema:
         return self._record(
-            "Key", [_field(self._names[name], self._types[name][0], optional=False) for name in self._key]
+            "Key", [_build_field(self._names[name], self._types[name][0], optional=False) for name in self._key]
         )
 
-    def _value_schema(self) -> avro.Schema:
+    def _build_value_schema(self) -> avro.Schema:
         # Optional fields keep all versions of a table compatible, unless a column gets another type.
         row = self._record(
             "Value",
-            [_field(self._names[name], avro_type, optional=True) for name, (avro_type, _) in self._types.items()],
+            [_build_field(self._names[name], avro_type, optional=True) for name, (avro_type, _) in self._types.items()],
         )
-        source = [_field(name, avro_type, optional=name in _OPTIONAL_IN_SOURCE) for name, avro_type in _SOURCE.items()]
+        source = [
+            _build_field(name, avro_type, optional=name in _OPTIONAL_IN_SOURCE) for name, avro_type in _SOURCE.items()
+        ]
         fields = [
-            _field("before", row, optional=True),
-            _field("after", f"{row['namespace']}.Value", optional=True),
-            _field("source", self._record("Source", source, "io.debezium.connector.mariadb"), optional=False),
-            _field("op", "string", optional=False),
-            _field("ts_ms", "long", optional=True),
+            _build_field("before", row, optional=True),
+            _build_field("after", f"{row['namespace']}.Value", optional=True),
+            _build_field("source", self._record("Source", source, "io.debezium.connector.mariadb"), optional=False),
+            _build_field("op", "string", optional=False),
+            _build_field("ts_ms", "long", optional=True),
         ]
         return self._record("Envelope", fields)
 
-    def changed_fields(self, earlier: avro.Schema) -> list[str]:
+    def list_changed_fields(self, earlier: avro.Schema) -> list[str]:
         """Returns the names of the row's fields whose type has changed since the topic's older schema `earlier`."""
         try:
             old = {field["name"]: field["type"][1] for field in earlier["fields"][0]["type"][1]["fields"]}
@@ -182,19 +184,19 @@ class Envelope:
     def generate_module(self) -> str:
         """Returns the source code of a Python module with the table's event class and a function that consumes it."""
 
-        def python_name(name: str) -> str:
+        def to_python_name(name: str) -> str:
             name = re.sub("^__+", "_", name)
             return f"{name}_" if keyword.iskeyword(name) or name in _RESERVED_IN_CLASS else name
 
-        lines, python = [], _make_unique({name: python_name(name) for name in self._names.values()})
+        lines, python = [], _make_unique({name: to_python_name(name) for name in self._names.values()})
         for column, name in self._names.items():
             default = "None" if python[name] == name else f'msgspec.field(default=None, name="{name}")'
             lines.append(f"    {python[name]}: {self._types[column][1]} | None = {default}")
         fields, topic = "\n".join(lines), self._subscription.topic
         imports = "import datetime\n" if "datetime." in fields else ""
-        return _MODULE.format(imports=imports, fields=fields, topic=topic, name=_avro_name(topic).lower())
+        return _MODULE.format(imports=imports, fields=fields, topic=topic, name=_to_avro_name(topic).lower())
 
-    def key_text(self, change: RowChange) -> str:
+    def format_key(self, change: RowChange) -> str:
         """Returns the key of the changed row as JSON; empty if there is no key."""
         row = change.after or change.before
         return json.dumps(msgspec.to_builtins({name: row[name] for name in self._key})) if row and self._key else ""
@@ -204,7 +206,7 @@ class Envelope:
         return list(self._records(change))
 
     def _records(self, change: RowChange) -> Iterator[NewRecord]:
-        before, after = self._datum(change.before), self._datum(change.after)
+        before, after = self._to_datum(change.before), self._to_datum(change.after)
         old_key, new_key = self._encode_key(before), self._encode_key(after)
         event_id = f"{change.gtid}:{READ if change.op == READ else ''}{change.number}"
         op = change.op
@@ -217,7 +219,7 @@ class Envelope:
         if change.op != DELETE:
             yield self._new_record(change, event_id, new_key, self._encode_value(change, op, before, after))
 
-    def _datum(self, row: Row | None) -> Row | None:
+    def _to_datum(self, row: Row | None) -> Row | None:
         if row is None:
             return None
         for name in self._longs:

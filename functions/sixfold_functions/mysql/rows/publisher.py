@@ -69,7 +69,7 @@ class _Subscriber:
         """Whether the row changes of the transaction `gtid` still have to be published for this subscription."""
         return not self.error and self.gtid is not None and gtid.sequence > self.gtid.sequence
 
-    def progress(self) -> TableProgress:
+    def get_progress(self) -> TableProgress:
         return TableProgress(
             topic=self.subscription.topic,
             added_ms=self.subscription.added_ms,
@@ -81,7 +81,7 @@ class _Subscriber:
         )
 
 
-def table_topic(subscription: RowSubscription) -> TopicSpec:
+def build_table_topic(subscription: RowSubscription) -> TopicSpec:
     """Returns the settings for a table's new topic. It has one partition, which keeps the order of commits."""
     return TopicSpec(name=subscription.topic, partitions=1)
 
@@ -120,7 +120,7 @@ class Publisher:
         """Runs until the process stops. Raises SixfoldError or OSError, and cannot be used afterwards."""
         bus, subscriptions = self._process.require_bus(), self._database.rows
         existing = await bus.topics()
-        specs = [existing.get(subscription.topic) or table_topic(subscription) for subscription in subscriptions]
+        specs = [existing.get(subscription.topic) or build_table_topic(subscription) for subscription in subscriptions]
         await bus.create_topics([spec for spec in (*specs, topics.REJECTED_ROWS) if spec.name not in existing])
         stored = await progress.load(self._process, self._database)
         for subscription, table_progress, spec in zip(subscriptions, stored, specs, strict=True):
@@ -130,13 +130,13 @@ class Publisher:
 
     async def _read_until_stopped(self) -> None:
         await self._process.unless_stopped(self._read())
-        await self._checkpoint()
+        await self._write_checkpoint()
 
     async def _read(self) -> None:
         for name, subscriber in self._subscribers.items():
             if subscriber.snapshot_ms != subscriber.subscription.snapshot_ms:
                 try:
-                    await self._snapshot(name, subscriber)
+                    await self._publish_snapshot(name, subscriber)
                 except (RowError, schema_registry.RegistryError) as error:
                     self._stop(subscriber, f"its snapshot failed: {error}")
         await self._follow()
@@ -144,7 +144,7 @@ class Publisher:
 
     # -- snapshots ------------------------------------------------------------------------------------------------
 
-    async def _snapshot(self, name: Name, subscriber: _Subscriber) -> None:
+    async def _publish_snapshot(self, name: Name, subscriber: _Subscriber) -> None:
         """Publishes all rows of a table, after the changes that precede the snapshot."""
         async with catalog.open_connection(self._process, self._database, self._keys) as primary:
             gtid = await catalog.start_snapshot(primary)
@@ -155,7 +155,7 @@ class Publisher:
             if subscriber.error:
                 await self._reject(subscriber, gtid, f"changes before this snapshot are missing: {subscriber.error}")
             subscriber.gtid, subscriber.error = gtid, ""
-            await self._checkpoint()
+            await self._write_checkpoint()
             number, at_ms = 0, self._log.now_ms()
             async for row in catalog.read_rows(primary, definition):
                 await self._publish(
@@ -163,7 +163,7 @@ class Publisher:
                 )
                 number += 1
         subscriber.snapshot_ms = subscriber.subscription.snapshot_ms
-        await self._checkpoint()
+        await self._write_checkpoint()
 
     async def _wait_until_durable(self, gtid: Gtid) -> None:
         """Waits until the transaction `gtid` is durable in the log. Raises PositionError if it never will be.
@@ -179,7 +179,7 @@ class Publisher:
 
     # -- the log --------------------------------------------------------------------------------------------------
 
-    def _positions(self) -> list[Gtid]:
+    def _list_positions(self) -> list[Gtid]:
         gtids = (
             table_subscriber.gtid
             for table_subscriber in self._subscribers.values()
@@ -190,7 +190,7 @@ class Publisher:
     async def _follow(self, until: Gtid | None = None) -> None:
         """Publishes row changes from the log, up to the transaction `until` or until no table is published any more."""
         rewind = 0
-        while (positions := self._positions()) and (until is None or positions[0].sequence < until.sequence):
+        while (positions := self._list_positions()) and (until is None or positions[0].sequence < until.sequence):
             start, is_first = positions[0], False
             if rewind:
                 target_sequence = max(start.sequence - rewind, 0)
@@ -275,15 +275,15 @@ class Publisher:
         subscriber.table, table_envelope, spec = table, subscriber.envelopes[table], subscriber.spec
         try:
             records = table_envelope.records(change)
-            if (size := max(map(_size, records))) > spec.record_bytes_max:
+            if (size := max(map(_estimate_size, records))) > spec.record_bytes_max:
                 raise RowError(f"expected an event of at most {spec.record_bytes_max:,} bytes, found about {size:,}")
             if spec.cleanup is Cleanup.COMPACT and records[0].key is None:
                 raise RowError(f"a change of the kind {change.op!r} has no key, but the topic is compacted by key")
         except RowError as error:
-            await self._reject(subscriber, change.gtid, str(error), table_envelope.key_text(change))
+            await self._reject(subscriber, change.gtid, str(error), table_envelope.format_key(change))
         else:
             subscriber.published += 1
-            await self._queue(records)
+            await self._enqueue(records)
 
     async def _register_envelope(self, subscription: RowSubscription, table: Table) -> Envelope:
         """Makes the schemas of a table known to readers: in the schema registry, or else on the bus."""
@@ -298,7 +298,7 @@ class Publisher:
                     try:
                         schema_id = (await find(f"{subscription.topic}-{part}", schema)).id
                     except schema_registry.IncompatibleError as error:
-                        names = table_envelope.changed_fields(
+                        names = table_envelope.list_changed_fields(
                             (await registry.version(f"{subscription.topic}-value")).schema
                         )
                         raise schema_registry.IncompatibleError(
@@ -307,13 +307,16 @@ class Publisher:
             else:
                 schema_id, text = avro.fingerprint(schema), canonical.to_text(schema)
                 event = SchemaAnnounced(
-                    guid=str(canonical.guid(text)), schema_id=schema_id, event_type=subscription.topic, schema=text
+                    guid=str(canonical.compute_guid(text)),
+                    schema_id=schema_id,
+                    event_type=subscription.topic,
+                    schema=text,
                 )
                 await process.require_bus().create_topics([system_topics.SCHEMAS])
                 await process.require_bus().publish(
                     [publisher.create_record(event, source="/mysql", clock=process.clock)]
                 )
-            table_envelope.prefixes[part] = avro.prefix_for_id(schema_id).prefix
+            table_envelope.prefixes[part] = avro.build_id_prefix(schema_id).prefix
         return table_envelope
 
     async def _reject(self, subscriber: _Subscriber, gtid: Gtid, reason: str, row_key: str = "") -> None:
@@ -329,7 +332,7 @@ class Publisher:
                 topic=topic,
                 count=subscriber.rejected,
             )
-        await self._queue([publisher.create_record(event, source=f"/mysql/{database}", clock=self._process.clock)])
+        await self._enqueue([publisher.create_record(event, source=f"/mysql/{database}", clock=self._process.clock)])
 
     def _stop(self, subscriber: _Subscriber, reason: str) -> None:
         subscriber.error = reason
@@ -337,9 +340,9 @@ class Publisher:
         topic = subscriber.subscription.topic
         self._logger.error("a table's events have stopped", action="mysql.rows.stopped", topic=topic, error=reason)
 
-    async def _queue(self, records: list[NewRecord]) -> None:
+    async def _enqueue(self, records: list[NewRecord]) -> None:
         self._pending_records += records
-        self._pending_bytes += sum(map(_size, records))
+        self._pending_bytes += sum(map(_estimate_size, records))
         self._has_records.set()
         self._has_progress.set()
         if self._pending_bytes >= PENDING_BYTES_MAX:
@@ -364,19 +367,19 @@ class Publisher:
     async def _keep_checkpoints(self) -> None:
         while True:
             await self._has_progress.wait()
-            await self._checkpoint()
+            await self._write_checkpoint()
             await self._process.clock.sleep(CHECKPOINT_S)
 
-    async def _checkpoint(self) -> None:
+    async def _write_checkpoint(self) -> None:
         async with self._checkpoint_lock:
             self._has_progress.clear()
-            table_progress = [table_subscriber.progress() for table_subscriber in self._subscribers.values()]
+            table_progress = [table_subscriber.get_progress() for table_subscriber in self._subscribers.values()]
             await self._send()
             if not self._is_broken:
                 await progress.store(self._process, self._database.name, table_progress)
 
 
-def _size(record: NewRecord) -> int:
+def _estimate_size(record: NewRecord) -> int:
     return len(record.key or b"") + len(record.value or b"") + _RECORD_OVERHEAD_BYTES
 
 
@@ -399,14 +402,14 @@ def _decode_changes(
             statement = transactions.Statement(event)
             yield from (
                 (name, (_NO_COLUMNS, envelope.TRUNCATE, None, None))
-                for name in statement.truncated_tables(pending_subscribers)
+                for name in statement.find_truncated_tables(pending_subscribers)
             )
-            for name in statement.written_tables(pending_subscribers):
+            for name in statement.find_written_tables(pending_subscribers):
                 yield name, RowError("expected rows in the binlog, found a statement; set binlog_format=ROW")
         elif (name := tables.parse_table_name(table_map := table_maps[event[tables.TABLE_ID]])) in pending_subscribers:
             try:
                 reader = tables.get_reader(table_map, tuple(pending_subscribers[name].subscription.period))
-                for before, after in reader.changes(event):
+                for before, after in reader.read_changes(event):
                     op = envelope.CREATE if before is None else envelope.DELETE if after is None else envelope.UPDATE
                     yield name, (reader.table, op, before, after)
             except RowError as error:

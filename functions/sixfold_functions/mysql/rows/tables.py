@@ -117,15 +117,15 @@ class _TableMap:
             self._details.append(detail)
         signs = "".join(f"{byte:08b}" for byte in self._fields.get(_SIGNS, b""))
         self._unsigned = {
-            index for index, bit in zip(self._indexes_of_types(*_WITH_SIGN), signs, strict=False) if bit == "1"
+            index for index, bit in zip(self._find_indexes_of_types(*_WITH_SIGN), signs, strict=False) if bit == "1"
         }
         self._collations = {
-            **self._read_collations(_TEXT_COLLATIONS, self._indexes_of_types(*_WITH_COLLATION)),
-            **self._read_collations(_MEMBER_COLLATIONS, self._indexes_of_types(_ENUM, _SET)),
+            **self._read_collations(_TEXT_COLLATIONS, self._find_indexes_of_types(*_WITH_COLLATION)),
+            **self._read_collations(_MEMBER_COLLATIONS, self._find_indexes_of_types(_ENUM, _SET)),
         }
         self._members = {**self._read_members(_ENUM_MEMBERS, _ENUM), **self._read_members(_SET_MEMBERS, _SET)}
 
-    def _indexes_of_types(self, *types: int) -> list[int]:
+    def _find_indexes_of_types(self, *types: int) -> list[int]:
         return [index for index, code in enumerate(self._types) if code in types]
 
     def _read_collations(self, field: int, indexes: list[int]) -> dict[int, int]:
@@ -137,37 +137,39 @@ class _TableMap:
 
     def _read_members(self, field: int, code: int) -> dict[int, list[str]]:
         members_by_index, data, offset = {}, self._fields.get(field, b""), 0
-        for index in self._indexes_of_types(code):
+        for index in self._find_indexes_of_types(code):
             count, offset = read_length(data, offset)
             members, offset = _read_strings(data, offset, count)
             try:
-                members_by_index[index] = list(map(columns.text_decoder(self._collations[index]), members))
+                members_by_index[index] = list(map(columns.build_text_decoder(self._collations[index]), members))
             except UnicodeDecodeError as error:
                 raise RowError(
                     f"expected text as the members of column {self.names[index]}, found {error.object!r}; change its type"
                 ) from None
         return members_by_index
 
-    def column(self, index: int) -> tuple[ColumnKind, Reader]:
+    def describe_column(self, index: int) -> tuple[ColumnKind, Reader]:
         """Returns the type of a column, and the reader of its values. Raises RowError."""
         code, detail = self._types[index], self._details[index]
         if code in _INTEGER_BYTES:
-            return ColumnKind.INTEGER, columns.integer_reader(_INTEGER_BYTES[code], signed=index not in self._unsigned)
+            return ColumnKind.INTEGER, columns.build_integer_reader(
+                _INTEGER_BYTES[code], signed=index not in self._unsigned
+            )
         if code in _WITH_COLLATION:
             collation = self._collations[index]
-            return ColumnKind.BYTES if collation == columns.BINARY else ColumnKind.TEXT, _string_reader(
+            return ColumnKind.BYTES if collation == columns.BINARY else ColumnKind.TEXT, _build_string_reader(
                 code, detail, collation
             )
         if code in _TEMPORAL:
-            return _TEMPORAL[code], columns.temporal_reader(_TEMPORAL[code], detail[0])
+            return _TEMPORAL[code], columns.build_temporal_reader(_TEMPORAL[code], detail[0])
         others: dict[int, Callable[[], tuple[ColumnKind, Reader]]] = {
-            _FLOAT: lambda: (ColumnKind.FLOAT, columns.float_reader(4)),
-            _DOUBLE: lambda: (ColumnKind.FLOAT, columns.float_reader(8)),
-            _DECIMAL: lambda: (ColumnKind.DECIMAL, columns.decimal_reader(*detail)),
+            _FLOAT: lambda: (ColumnKind.FLOAT, columns.build_float_reader(4)),
+            _DOUBLE: lambda: (ColumnKind.FLOAT, columns.build_float_reader(8)),
+            _DECIMAL: lambda: (ColumnKind.DECIMAL, columns.build_decimal_reader(*detail)),
             _DATE: lambda: (ColumnKind.DATE, columns.read_date),
             _YEAR: lambda: (ColumnKind.INTEGER, columns.read_year),
-            _BIT: lambda: (ColumnKind.INTEGER, columns.bit_reader(detail[1] + (detail[0] > 0))),
-            _ENUM: lambda: (ColumnKind.TEXT, columns.enum_reader(detail[1], self._members[index])),
+            _BIT: lambda: (ColumnKind.INTEGER, columns.build_bit_reader(detail[1] + (detail[0] > 0))),
+            _ENUM: lambda: (ColumnKind.TEXT, columns.build_enum_reader(detail[1], self._members[index])),
             _SET: lambda: (ColumnKind.SET, columns.set_reader(detail[1], self._members[index])),
         }
         if code not in others:
@@ -178,14 +180,16 @@ class _TableMap:
         return others[code]()
 
 
-def _string_reader(code: int, detail: bytes, collation: int) -> Reader:
+def _build_string_reader(code: int, detail: bytes, collation: int) -> Reader:
     is_compressed = code in (_BLOB_COMPRESSED, _VARCHAR_COMPRESSED)
     if len(detail) == 1:
-        return columns.string_reader(detail[0], collation, is_compressed=is_compressed)
+        return columns.build_string_reader(detail[0], collation, is_compressed=is_compressed)
     if code == _CHAR:
         size = (~detail[0] & 0x30) << 4 | detail[1]  # two bits of the length are inverted in the type's byte
-        return columns.string_reader(1 + (size > 255), collation, padded_to=size)
-    return columns.string_reader(1 + (int.from_bytes(detail, "little") > 255), collation, is_compressed=is_compressed)
+        return columns.build_string_reader(1 + (size > 255), collation, padded_to=size)
+    return columns.build_string_reader(
+        1 + (int.from_bytes(detail, "little") > 255), collation, is_compressed=is_compressed
+    )
 
 
 class RowReader:
@@ -193,7 +197,7 @@ class RowReader:
 
     def __init__(self, body: bytes, period: tuple[str, ...]) -> None:
         table_map = _TableMap(body)
-        kinds, readers = zip(*map(table_map.column, range(len(table_map.names))), strict=True)
+        kinds, readers = zip(*map(table_map.describe_column, range(len(table_map.names))), strict=True)
         self._readers = list(zip(table_map.names, readers, strict=True))
         kinds_by_name = dict(zip(table_map.names, kinds, strict=True))
         period = period if all(kinds_by_name.get(name) is ColumnKind.TIMESTAMP for name in period) else ()
@@ -204,7 +208,7 @@ class RowReader:
             tuple(table_map.names[index] for index in table_map.key if table_map.names[index] not in self._hidden),
         )
 
-    def changes(self, event: bytes) -> Iterator[tuple[Row | None, Row | None]]:
+    def read_changes(self, event: bytes) -> Iterator[tuple[Row | None, Row | None]]:
         """Yields (old row, new row) for each row that the binlog event `event` changes. Raises RowError.
 
         The old row is None for an insert. The new row is None for a delete.

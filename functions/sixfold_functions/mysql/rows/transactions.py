@@ -44,7 +44,7 @@ class Statement:
         self._schema = event[end - event[binlog.HEADER.size + 8] : end].decode(errors="replace")
         self.text = (columns.inflate(text) if event[4] == _QUERY_COMPRESSED else text).decode(errors="replace")
 
-    def _tokens(self) -> list[str]:
+    def _tokenize(self) -> list[str]:
         tokens = [token for token in _TOKEN.findall(self.text[:_STATEMENT_CHARS_MAX]) if token]
         keywords = [token.upper() for token in tokens]
         return (
@@ -53,9 +53,9 @@ class Statement:
             else tokens
         )
 
-    def truncated_tables(self, names: Collection[Name]) -> list[Name]:
+    def find_truncated_tables(self, names: Collection[Name]) -> list[Name]:
         """Returns the tables in `names` from which the statement removes all rows."""
-        tokens = self._tokens()
+        tokens = self._tokenize()
         start = " ".join(tokens[:6]).upper()
         if not (verb := _EMPTIES.match(start) or _EMPTIES_SCHEMA.match(start)):
             return []
@@ -69,12 +69,12 @@ class Statement:
             rest = rest[size + 1 :] if rest[size : size + 1] == [","] else []
         return [name for name in names if name in named_tables]
 
-    def written_tables(self, names: Collection[Name]) -> list[Name]:
+    def find_written_tables(self, names: Collection[Name]) -> list[Name]:
         """Returns the tables in `names` whose rows this SQL statement may change.
 
         With binlog_format=ROW, the result is empty, because the binlog has no such statements.
         """
-        tokens = self._tokens()
+        tokens = self._tokenize()
         identifiers = {self._schema, *map(_unquote, tokens)} if tokens and tokens[0].upper() in _WRITES else set()
         return [name for name in names if identifiers.issuperset(name)]
 
@@ -179,7 +179,7 @@ class TransactionAssembler:
         elif kind == binlog.XA_PREPARE:
             self._prepared[self._xid], self._spool = self._spool, self._new_spool()
         is_known = kind not in STATEMENTS or self._add_statement(event)
-        if not binlog.ends_transaction(event, standalone=self._is_standalone):
+        if not binlog.is_transaction_end(event, standalone=self._is_standalone):
             return None
         events = self._spool.events() if is_known else None
         return Transaction(self._gtid, 1000 * int.from_bytes(event[:4], "little"), events)

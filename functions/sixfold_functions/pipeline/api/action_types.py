@@ -142,7 +142,7 @@ async def _list(request: CodePipelineRequest) -> Result:
         for key, action_type in {**BUILT_IN_TYPES, **request.catalog[ACTION_TYPES]}.items()
         if action_type.id["category"] != "Rule" and owner in (None, action_type.id["owner"])
     )
-    return request.page("actionTypes", action_types)
+    return request.build_page("actionTypes", action_types)
 
 
 async def _list_rule_types(request: CodePipelineRequest) -> Result:

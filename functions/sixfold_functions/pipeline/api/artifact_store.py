@@ -52,7 +52,7 @@ _PART = re.compile(rb"<PartNumber>\s*([0-9]{1,5})\s*</PartNumber>")
 def routes(gateway: Gateway) -> Sequence[Route]:
     """Returns the S3 route for pipeline artifacts, and makes the gateway accept the credentials of pipeline jobs."""
     store = _ArtifactStore(gateway.process)
-    gateway.signers.insert(0, store.signer)  # IAM's signer rejects every session token that is not its own
+    gateway.signers.insert(0, store.find_signer)  # IAM's signer rejects every session token that is not its own
     methods = ("GET", "HEAD", "PUT", "POST", "DELETE")
     return [Route(path=f"/{BUCKET}/{{run}}/{{name}}", endpoint=store.handle, methods=methods, allow=(_KIND,))]
 
@@ -71,7 +71,7 @@ async def derive_credentials(process: Process, job: str) -> dict[str, str]:
     return {"accessKeyId": f"job.{job}", "secretAccessKey": secret, "sessionToken": token}
 
 
-def artifact_key(run: Run, artifact: str) -> str:
+def build_artifact_key(run: Run, artifact: str) -> str:
     """Returns the S3 key of an input or output artifact of `run`, which is one run of a pipeline action.
 
     If the run consists of several jobs, they all use the same key.
@@ -81,22 +81,22 @@ def artifact_key(run: Run, artifact: str) -> str:
 
 def read_uploaded_digest(process: Process, run: Run, artifact: str) -> str:
     """Returns the digest of the output `artifact` of a job; empty if the job worker has not uploaded it."""
-    path = _uploads_directory(process) / artifact_key(run, artifact)
+    path = _get_uploads_directory(process) / build_artifact_key(run, artifact)
     return path.read_text() if path.exists() else ""
 
 
 async def clean_up(process: Process) -> None:
     """Deletes the artifact directories of the pipeline actions that are no longer running."""
-    directories = list(_uploads_directory(process).glob("*"))  # list first, so the history knows all their runs
+    directories = list(_get_uploads_directory(process).glob("*"))  # list first, so the history knows all their runs
     if directories:
-        runs = (run for execution in (await client.history(process)).active() for run in execution.runs)
+        runs = (run for execution in (await client.read_history(process)).iter_active() for run in execution.runs)
         running = {run.id for run in runs if run.status == IN_PROGRESS}
         for directory in directories:
             if directory.name not in running:
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
-def _uploads_directory(process: Process) -> Path:
+def _get_uploads_directory(process: Process) -> Path:
     return process.data_dir / "pipeline" / "uploads"
 
 
@@ -108,7 +108,7 @@ class _ArtifactStore:
         self._archives: dict[Artifact, str] = {}
         """Cache of the digests of inputs that were converted to zip. One download makes many requests."""
 
-    async def signer(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
+    async def find_signer(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
         """Returns the secret key and the principal for a pipeline job's access key; None if the credentials are wrong.
 
         This method implements the interface `Signer`. It checks the session token early, so that only a job's worker
@@ -127,10 +127,10 @@ class _ArtifactStore:
         try:
             return await self._dispatch(request)
         except AwsError as error:
-            return _xml_response("Error", error.status or 400, Code=error.code, Message=error.message)
+            return _build_xml_response("Error", error.status or 400, Code=error.code, Message=error.message)
 
     async def _dispatch(self, request: Request) -> Response:
-        job_run = find_job(await client.history(self._process), request.scope["principal"].name)
+        job_run = find_job(await client.read_history(self._process), request.scope["principal"].name)
         if job_run is None or job_run[1].status != IN_PROGRESS:
             raise AwsError("ExpiredToken", "The job has ended, and its credentials with it")
         (execution, run), name = job_run, request.path_params["name"]
@@ -144,13 +144,13 @@ class _ArtifactStore:
         query_names = set(request.query_params) - {"x-id"}
         if "x-amz-copy-source" in request.headers or (request.method, query_names) not in _WRITES:
             raise AwsError("NotImplemented", "Expected PutObject or a multipart upload", status=501)
-        target = _uploads_directory(self._process) / artifact_key(run, name)
+        target = _get_uploads_directory(self._process) / build_artifact_key(run, name)
         private_files.make_directory(target.parent)
         if query_names:
             return await self._handle_multipart(request, target)
         body = await request.body()
         await self._store_digest(target, await self._process.objects.put(body))
-        return Response(headers={"ETag": _etag(body)})
+        return Response(headers={"ETag": _compute_etag(body)})
 
     async def _get(self, name: str, artifact: Artifact | None) -> Response:
         if artifact is None or not (artifact.digest or artifact.repository):
@@ -172,14 +172,14 @@ class _ArtifactStore:
         if "uploads" in query:
             await asyncio.to_thread(shutil.rmtree, uploads, ignore_errors=True)
             private_files.make_directory(uploads / (upload := secrets.token_hex(16)))
-            return _xml_response("InitiateMultipartUploadResult", Bucket=BUCKET, Key=key, UploadId=upload)
+            return _build_xml_response("InitiateMultipartUploadResult", Bucket=BUCKET, Key=key, UploadId=upload)
         directory = next((path for path in uploads.glob("*") if path.name == query.get("uploadId")), None)
         if directory is None:
             raise AwsError("NoSuchUpload", "The upload has ended, or a newer one has replaced it", status=404)
         body = await request.body()
         if request.method == "PUT":
             await asyncio.to_thread(_put_part, directory, query.get("partNumber", ""), body)
-            return Response(headers={"ETag": _etag(body)})
+            return Response(headers={"ETag": _compute_etag(body)})
         response = Response(status_code=204)
         if request.method == "POST":
             numbers = [int(digits) for digits in _PART.findall(body)]
@@ -188,7 +188,7 @@ class _ArtifactStore:
                 raise AwsError("InvalidPart", "Expected the numbers of uploaded parts in ascending order")
             digest = await self._process.objects.put(_read_parts(parts))
             await self._store_digest(target, digest)
-            response = _xml_response(
+            response = _build_xml_response(
                 "CompleteMultipartUploadResult", Bucket=BUCKET, Key=key, ETag=f'"{digest}-{len(parts)}"'
             )
         await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
@@ -211,10 +211,10 @@ async def _read_parts(parts: Sequence[Path]) -> AsyncIterator[bytes]:
         yield await asyncio.to_thread(path.read_bytes)
 
 
-def _etag(body: bytes) -> str:
+def _compute_etag(body: bytes) -> str:
     return f'"{hashlib.md5(body, usedforsecurity=False).hexdigest()}"'
 
 
-def _xml_response(root: str, status: int = 200, **members: str) -> Response:
+def _build_xml_response(root: str, status: int = 200, **members: str) -> Response:
     inner = "".join(f"<{name}>{escape(text)}</{name}>" for name, text in members.items())
     return Response(f"<{root}>{inner}</{root}>", status, media_type="application/xml")

@@ -50,7 +50,7 @@ def list_role_arns(pipeline: Document) -> list[str]:
 def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, str]) -> dict[str, str]:
     """Replaces the secret values in the actions of a validated `pipeline` with `****`.
 
-    Returns the real secrets of the custom actions, by the names that the function `secret_name` gives them.
+    Returns the real secrets of the custom actions, by the names that the function `format_secret_name` gives them.
     """
     secrets = {}
     for stage in pipeline["stages"]:
@@ -60,7 +60,7 @@ def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, s
             hidden = {setting.name for setting in kind.properties if setting.secret}
             for key in hidden & configuration.keys():
                 name, value = (
-                    secret_name(stage["name"], action["name"], action["actionTypeId"], key),
+                    format_secret_name(stage["name"], action["name"], action["actionTypeId"], key),
                     configuration[key],
                 )
                 configuration[key] = MASK
@@ -72,7 +72,7 @@ def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, s
     return secrets
 
 
-def secret_name(stage: str, action: str, type_id: Mapping[str, str], key: str) -> str:
+def format_secret_name(stage: str, action: str, type_id: Mapping[str, str], key: str) -> str:
     """Returns the name under which the secret setting `key` of a pipeline action is stored.
 
     The name includes the action type. So a pipeline update cannot send the secret to a job worker of another type.
@@ -214,8 +214,8 @@ class _Scope:
     def _check(self, noun: str, step: Document, type_id: Mapping[str, str]) -> None:
         kind = action_types.find(self._catalog, type_id)
         if kind is None:
-            where = f"in {noun.lower()} '{step['name']}' is not available in region '{self._region}'"
-            raise AwsError(_ACTION, f"{action_types.format_type_id(type_id)} {where}")
+            region_clause = f"in {noun.lower()} '{step['name']}' is not available in region '{self._region}'"
+            raise AwsError(_ACTION, f"{action_types.format_type_id(type_id)} {region_clause}")
         provider = "" if type_id["owner"] == "Custom" else type_id["provider"]
         problems = (
             *_check_artifact_counts(step, kind),

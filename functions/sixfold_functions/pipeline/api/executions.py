@@ -52,7 +52,7 @@ async def _build_trigger(
             execution=execution,
             actor=request.actor,
             trigger=request.call.operation,
-            detail=iam.session_arn(request.session),
+            detail=iam.format_session_arn(request.session),
             variables={variable["name"]: variable["value"] for variable in variables},
             revisions=revisions,
             ref=request.parameters.get("ref", ""),
@@ -99,7 +99,7 @@ async def _put_revision(request: CodePipelineRequest) -> Result:
     )
     name = _require_action(request, pipeline.stages).name
     execution = _derive_execution_id(request, pipeline.name, name, revision["revisionId"], revision["revisionChangeId"])
-    is_new = (await client.history(request.process)).execution(pipeline.name, execution) is None
+    is_new = (await client.read_history(request.process)).find_execution(pipeline.name, execution) is None
     if parameters["stageName"] != pipeline.stages[0].name:  # the permission is for this stage
         raise AwsError("ValidationException", f"{name} is not a source action; name one of the first stage")
     revisions = {name: revision["revisionId"]}
@@ -116,7 +116,7 @@ async def _put_approval(request: CodePipelineRequest) -> Result:
     parameters, result = request.parameters, request.parameters["result"]
     stage, name, token = parameters["stageName"], parameters["actionName"], parameters["token"]
     pipeline = await request.require_pipeline(parameters["pipelineName"], stage, name)
-    matches = (await client.history(request.process)).search(token)
+    matches = (await client.read_history(request.process)).search(token)
     execution = next(
         (execution for execution in matches if execution.pipeline == pipeline.name and execution.run(token)), None
     )
@@ -145,7 +145,7 @@ async def _put_approval(request: CodePipelineRequest) -> Result:
     return {"approvedAt": request.now_s}
 
 
-async def _signal(request: CodePipelineRequest, signal: str, execution: str = "", option: str = "") -> None:
+async def _send_signal(request: CodePipelineRequest, signal: str, execution: str = "", option: str = "") -> None:
     parameters = request.parameters
     stage = parameters.get("stageName", "")
     pipeline = await request.require_pipeline(parameters["pipelineName"], *([stage] if stage else []))
@@ -163,31 +163,33 @@ async def _signal(request: CodePipelineRequest, signal: str, execution: str = ""
 
 
 async def _stop(request: CodePipelineRequest) -> Result:
-    await _signal(
+    await _send_signal(
         request, "abandon" if request.parameters.get("abandon") else "stop", request.parameters["pipelineExecutionId"]
     )
     return {"pipelineExecutionId": request.parameters["pipelineExecutionId"]}
 
 
 async def _retry(request: CodePipelineRequest) -> Result:
-    await _signal(request, "retry", request.parameters["pipelineExecutionId"], request.parameters["retryMode"])
+    await _send_signal(request, "retry", request.parameters["pipelineExecutionId"], request.parameters["retryMode"])
     return {"pipelineExecutionId": request.parameters["pipelineExecutionId"]}
 
 
 async def _roll_back(request: CodePipelineRequest) -> Result:
     execution = request.audit_details["pipelineExecutionId"] = str(uuid.uuid4())
-    await _signal(request, "rollback", request.parameters["targetPipelineExecutionId"], execution)
+    await _send_signal(request, "rollback", request.parameters["targetPipelineExecutionId"], execution)
     return {"pipelineExecutionId": execution}
 
 
 async def _override(request: CodePipelineRequest) -> Result:
-    await _signal(request, "override", request.parameters["pipelineExecutionId"], request.parameters["conditionType"])
+    await _send_signal(
+        request, "override", request.parameters["pipelineExecutionId"], request.parameters["conditionType"]
+    )
     return {}
 
 
 async def _set_transition(request: CodePipelineRequest) -> Result:
     signal = "enable" if request.call.operation == "EnableStageTransition" else "disable"
-    await _signal(request, signal, option=request.parameters["transitionType"])
+    await _send_signal(request, signal, option=request.parameters["transitionType"])
     return {}
 
 

@@ -40,7 +40,7 @@ async def invoke(process: Process, work: Work, job: str) -> None:
     name = match[1]
     arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
     await permission.require(process, work, "lambda:InvokeFunction", arn)
-    execution = (await client.history(process)).execution(work.pipeline, work.execution)
+    execution = (await client.read_history(process)).find_execution(work.pipeline, work.execution)
     run = execution.run(work.run) if execution else None
     if execution is None or run is None:  # the state may be published after the request
         raise errors.TemporaryError(f"the state of execution {work.execution} does not have this run")
@@ -59,12 +59,12 @@ async def _call(process: Process, name: str, payload: bytes) -> None:
     """Invokes the Lambda function `name` with the operator's credential. Raises InvocationError or TemporaryError."""
     import httpx
 
-    if (gateway := system_file.gateway_url(process.data_dir)) is None:
+    if (gateway := system_file.read_gateway_url(process.data_dir)) is None:
         raise errors.TemporaryError("the gateway has not been started; check `sixfold status`")
     url = httpx.URL(f"{gateway}/2015-03-31/functions/{name}/invocations")
     secret = credentials.read_token(process.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     signable_request = sigv4.Request("POST", url.path, "", [("host", url.netloc.decode())])
-    headers = sigv4.signed_headers(
+    headers = sigv4.build_auth_headers(
         "bootstrap", secret, signable_request, payload, "lambda", account.REGION, process.clock.now()
     )
     try:

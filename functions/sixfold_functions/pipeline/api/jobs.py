@@ -49,10 +49,12 @@ async def build_job_data(process: Process, execution: Execution, run: Run, regio
     type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline)
     configuration = dict(run.configuration)
     for key in [key for key, value in configuration.items() if value == secret_files.MASK]:
-        configuration[key] = stored.get(declaration.secret_name(run.stage, run.name, type_id, key), secret_files.MASK)
+        configuration[key] = stored.get(
+            declaration.format_secret_name(run.stage, run.name, type_id, key), secret_files.MASK
+        )
 
     def describe_artifact(name: str, revision: str = "") -> Document:
-        location = {"bucketName": artifact_store.BUCKET, "objectKey": artifact_store.artifact_key(run, name)}
+        location = {"bucketName": artifact_store.BUCKET, "objectKey": artifact_store.build_artifact_key(run, name)}
         return {"name": name, "revision": revision or None, "location": {"type": "S3", "s3Location": location}}
 
     requested_revision = execution.revisions.get(run.name, "") if action.action_type_id.category == "Source" else ""
@@ -101,13 +103,13 @@ async def _poll(request: CodePipelineRequest) -> Result:
     queryable = [setting.name for setting in kind.properties if setting.queryable]
     if list(query) != queryable:
         raise AwsError("ValidationException", f"Expected a queryParam with the keys {queryable}, found {list(query)}")
-    history, delivered = await client.history(process), await process.resources.get(_open_deliveries)
+    history, delivered = await client.read_history(process), await process.resources.get(_open_deliveries)
     now_s = process.clock.monotonic()
     for job in [job for job, at_s in delivered.items() if now_s - at_s >= REDELIVERY_S]:
         del delivered[job]
     due_jobs = [
         (execution, run, run.job.id)
-        for execution in history.active()
+        for execution in history.iter_active()
         for run in execution.runs
         if run.job and run.status == model.IN_PROGRESS and not run.job.nonce and run.job.id not in delivered
         if msgspec.to_builtins(execution.get_action(run).action_type_id) == type_id
@@ -155,7 +157,7 @@ async def _require_job(request: CodePipelineRequest, quote: str = "") -> tuple[E
     """
     await request.authorize("*")
     job = request.parameters["jobId"]
-    job_run = artifact_store.find_job(await client.history(request.process), job)
+    job_run = artifact_store.find_job(await client.read_history(request.process), job)
     if job_run is None:
         raise AwsError("JobNotFoundException", f"Job with id {quote}{job}{quote} does not exist")
     return job_run

@@ -54,7 +54,7 @@ def _is_trusted(directory: iam.Directory, arn: str, pipeline: Document, now_s: f
     }
     for ref in ("", *(f"refs/heads/{branch}" for branch in branches)):
         with contextlib.suppress(AwsError):
-            iam.session_for_pipeline(directory, name, pipeline["name"], now_s, ref=ref)
+            iam.create_pipeline_session(directory, name, pipeline["name"], now_s, ref=ref)
             return True
     return False
 
@@ -69,7 +69,9 @@ async def _define(request: CodePipelineRequest, change: str, pipeline: Document,
     stored = secret_files.read(request.process, name) if change == "update" else {}
     secrets = declaration.extract_secrets(pipeline, request.catalog, stored)
     await request.commit(*changes)
-    is_running = bool((await client.history(request.process)).pipeline(name).active)  # its jobs may need old secrets
+    is_running = bool(
+        (await client.read_history(request.process)).pipeline(name).active
+    )  # its jobs may need old secrets
     await secret_files.write(request.process, name, {**stored, **secrets} if is_running else secrets)
     await request.send(PipelineDefined(pipeline=name, change=change, declaration=json.dumps(pipeline)))
     return dict(request.catalog[PIPELINES][name].declaration)
@@ -96,7 +98,7 @@ async def _create(request: CodePipelineRequest) -> Result:
         execution=str(uuid.uuid4()),
         trigger="CreatePipeline",
         actor=request.actor,
-        detail=iam.session_arn(request.session),
+        detail=iam.format_session_arn(request.session),
     )
     await request.send(first_trigger)
     return {"pipeline": stored_declaration, "tags": request.parameters.get("tags")}
@@ -151,7 +153,7 @@ async def _list(request: CodePipelineRequest) -> Result:
         (name, {**entry.declaration, "created": entry.created_s, "updated": entry.updated_s})
         for name, entry in request.catalog[PIPELINES].items()
     )
-    return request.page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
+    return request.build_page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
 
 
 OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {

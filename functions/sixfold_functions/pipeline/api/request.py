@@ -69,7 +69,7 @@ class CodePipelineRequest(ApiRequest[catalog.Catalog]):
         `parts` narrow the resource to one stage of the pipeline, or to one action in a stage.
         """
         await self.authorize(
-            catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.catalog.tags(resource)
+            catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.catalog.get_tags(resource)
         )
 
     async def require_pipeline(self, name: str, *parts: str) -> Declaration:

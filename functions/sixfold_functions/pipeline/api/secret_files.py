@@ -18,7 +18,7 @@ MASK = "****"
 """Replaces a secret in responses and topics. If a caller sends it back, the stored value is kept."""
 
 
-def _path(process: Process, owner: str) -> Path:
+def _get_path(process: Process, owner: str) -> Path:
     # Not in `pipeline/`, which compose.yaml shares with the builds' container.
     return process.data_dir / credentials.DIRECTORY / "pipelines" / hashlib.sha256(owner.encode()).hexdigest()
 
@@ -26,14 +26,14 @@ def _path(process: Process, owner: str) -> Path:
 def read(process: Process, owner: str) -> dict[str, str]:
     """Returns the secrets of a pipeline or a webhook, by name."""
     try:
-        return dict(json.loads(_path(process, owner).read_bytes()))
+        return dict(json.loads(_get_path(process, owner).read_bytes()))
     except FileNotFoundError:
         return {}
 
 
 async def write(process: Process, owner: str, values: Mapping[str, str]) -> None:
     """Replaces the secrets of `owner`, a pipeline or a webhook, by `values`. If `values` is empty, deletes them."""
-    path = _path(process, owner)
+    path = _get_path(process, owner)
     if values:
         private_files.make_directory(path.parent)
         await asyncio.to_thread(private_files.replace, path, json.dumps(values).encode())
@@ -42,7 +42,7 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
 
 
 def _open_key(process: Process) -> bytes:
-    path = _path(process, "").with_name("jobs.key")
+    path = _get_path(process, "").with_name("jobs.key")
     private_files.make_directory(path.parent)
     private_files.write_new(path, secrets.token_bytes(32))
     return path.read_bytes()

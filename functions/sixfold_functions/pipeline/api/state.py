@@ -30,11 +30,11 @@ def _to_descending_key(*numbers: int) -> str:
 
 
 def _paginate(request: CodePipelineRequest, member: str, items: Iterable[tuple[str, object]]) -> Result:
-    return request.page(member, items, size=request.parameters.get("maxResults", PAGE_SIZE))
+    return request.build_page(member, items, size=request.parameters.get("maxResults", PAGE_SIZE))
 
 
 def _require_execution(history: client.History, pipeline: str, execution_id: str) -> Execution:
-    execution = history.execution(pipeline, execution_id)
+    execution = history.find_execution(pipeline, execution_id)
     if execution is None:
         raise AwsError(
             "PipelineExecutionNotFoundException",
@@ -49,10 +49,10 @@ def _require_execution(history: client.History, pipeline: str, execution_id: str
 async def _get_state(request: CodePipelineRequest) -> Result:
     declaration = await request.require_pipeline(request.parameters["name"])
     name, entry = declaration.name, request.catalog[PIPELINES][declaration.name]
-    history = await client.history(request.process)
+    history = await client.read_history(request.process)
     pipeline = history.pipeline(name)
     executions = {
-        execution_id: history.execution(name, execution_id)
+        execution_id: history.find_execution(name, execution_id)
         for execution_id in (*pipeline.active, *pipeline.latest.values())
     }
     waiting = [execution for execution in executions.values() if execution and execution.phase is Phase.WAITING]
@@ -101,7 +101,7 @@ def _format_stage_state(stage: Stage, execution: Execution | None) -> Document:
     """
     if execution is None or stage.name not in execution.stages:
         return {"actionStates": [{"actionName": action.name} for action in stage.actions]}
-    state, runs = execution.stages[stage.name], execution.current_runs(stage.name)
+    state, runs = execution.stages[stage.name], execution.get_current_runs(stage.name)
     stage_state: Document = {
         "latestExecution": _format_stage_execution(execution, state.status),
         "actionStates": [
@@ -112,7 +112,7 @@ def _format_stage_state(stage: Stage, execution: Execution | None) -> Document:
     for kind, status in state.conditions.items():
         rules = [
             {"ruleName": name, **_format_run_state(execution, run)}
-            for name, run in execution.current_runs(stage.name, kind).items()
+            for name, run in execution.get_current_runs(stage.name, kind).items()
         ]
         latest = {"latestExecution": {"status": status}}
         stage_state[f"{_CONDITIONS[kind]}ConditionState"] = {
@@ -177,7 +177,7 @@ def _format_summary(execution: Execution) -> Document:
             "revisionSummary": artifact.summary or None,
             "created": _to_seconds(run.changed_at_ms),
         }
-        for run in work.succeeded_runs(execution)
+        for run in work.list_succeeded_runs(execution)
         for name, artifact in run.artifacts.items()
         if run.stage in source_stages
     ]
@@ -205,14 +205,14 @@ def _format_summary(execution: Execution) -> Document:
 async def _get_execution(request: CodePipelineRequest) -> Result:
     name = (await request.require_pipeline(request.parameters["pipelineName"])).name
     execution = _require_execution(
-        await client.history(request.process), name, request.parameters["pipelineExecutionId"]
+        await client.read_history(request.process), name, request.parameters["pipelineExecutionId"]
     )
     return {"pipelineExecution": _format_summary(execution)}
 
 
 async def _list_executions(request: CodePipelineRequest) -> Result:
     name = (await request.require_pipeline(request.parameters["pipelineName"])).name
-    executions = (await client.history(request.process)).executions(name)
+    executions = (await client.read_history(request.process)).executions(name)
     if stage := request.parameters.get("filter", {}).get("succeededInStage", {}).get("stageName"):
         executions = [
             execution
@@ -230,7 +230,7 @@ async def _list_executions(request: CodePipelineRequest) -> Result:
 
 async def _list_runs(request: CodePipelineRequest) -> Result:
     name = (await request.require_pipeline(request.parameters["pipelineName"])).name
-    history, filters = await client.history(request.process), request.parameters.get("filter", {})
+    history, filters = await client.read_history(request.process), request.parameters.get("filter", {})
     latest = filters.get("latestInPipelineExecution", {})
     execution_id = latest.get("pipelineExecutionId") or filters.get("pipelineExecutionId")
     lists_actions = request.call.operation == "ListActionExecutions"
@@ -258,7 +258,8 @@ def _format_run_detail(execution: Execution, run: Run, region: str) -> Document:
 
     def describe_artifacts(artifacts: Mapping[str, Artifact]) -> list[Document]:
         locations = {
-            name: {"bucket": artifact_store.BUCKET, "key": artifact_store.artifact_key(run, name)} for name in artifacts
+            name: {"bucket": artifact_store.BUCKET, "key": artifact_store.build_artifact_key(run, name)}
+            for name in artifacts
         }
         return [{"name": name, "s3location": location} for name, location in locations.items()]
 
@@ -291,7 +292,9 @@ def _format_run_detail(execution: Execution, run: Run, region: str) -> Document:
 
 async def _list_targets(request: CodePipelineRequest) -> Result:
     run, name = request.parameters["actionExecutionId"], request.parameters.get("pipelineName")
-    executions = (execution for execution in (await client.history(request.process)).search(run) if execution.run(run))
+    executions = (
+        execution for execution in (await client.read_history(request.process)).search(run) if execution.run(run)
+    )
     owner = next((execution.pipeline for execution in executions), None)
     if name or owner:
         await request.require_pipeline(name or owner or "")

@@ -67,22 +67,22 @@ async def _require_resource(request: CodePipelineRequest) -> str:
     return str(resource)
 
 
-async def _change(request: CodePipelineRequest) -> Result:
+async def _change_tags(request: CodePipelineRequest) -> Result:
     resource = await _require_resource(request)
-    existing_tags = _RULES.remove(request.catalog.tags(resource), request.parameters.get("tagKeys", ()))
+    existing_tags = _RULES.remove(request.catalog.get_tags(resource), request.parameters.get("tagKeys", ()))
     await request.commit(_plan_change(request, resource, resource, existing_tags))
     return {}
 
 
 async def _list(request: CodePipelineRequest) -> Result:
-    tags = format_tags(request.catalog.tags(await _require_resource(request)))
-    return request.page(
+    tags = format_tags(request.catalog.get_tags(await _require_resource(request)))
+    return request.build_page(
         "tags", ((tag["key"], tag) for tag in tags), size=request.parameters.get("maxResults", TAGS_MAX)
     )
 
 
 OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
-    "TagResource": Operation(_change, Access.LOCKED_WRITE),
-    "UntagResource": Operation(_change, Access.LOCKED_WRITE),
+    "TagResource": Operation(_change_tags, Access.LOCKED_WRITE),
+    "UntagResource": Operation(_change_tags, Access.LOCKED_WRITE),
     "ListTagsForResource": Operation(_list, Access.READ),
 }

@@ -53,7 +53,7 @@ def _format_webhook(request: CodePipelineRequest, entry: Webhook, history: clien
         "definition": msgspec.to_builtins(definition),
         "url": request.gateway_url + _PATH.format(id=entry.id),
         "arn": request.arn(resource),
-        "tags": tags.format_tags(request.catalog.tags(resource)),
+        "tags": tags.format_tags(request.catalog.get_tags(resource)),
         "lastTriggered": max(start_times_s, default=None),
     }
 
@@ -82,7 +82,7 @@ async def _put(request: CodePipelineRequest) -> Result:
     await request.authorize_resource(definition.target_pipeline)  # the webhook lets its owner start it
     previous = request.catalog[WEBHOOKS].get(name)
     tags_change = await tags.plan_for_creation(
-        request, resource, f"webhook {name}", request.catalog.tags(resource) if previous else {}
+        request, resource, f"webhook {name}", request.catalog.get_tags(resource) if previous else {}
     )
     _check(definition)
     if previous is None:
@@ -98,13 +98,13 @@ async def _put(request: CodePipelineRequest) -> Result:
         definition = msgspec.structs.replace(definition, authentication_configuration={_SECRET: secret_files.MASK})
     entry = Webhook(id=previous.id if previous else secrets.token_hex(16), definition=definition)
     await request.commit(tags_change, WEBHOOKS.put(name, entry))
-    return {"webhook": _format_webhook(request, entry, await client.history(request.process))}
+    return {"webhook": _format_webhook(request, entry, await client.read_history(request.process))}
 
 
 async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
-    size, history = request.parameters.get("MaxResults", 100), await client.history(request.process)
-    page = request.page("webhooks", request.catalog[WEBHOOKS].items(), size=size, cursor="NextToken")
+    size, history = request.parameters.get("MaxResults", 100), await client.read_history(request.process)
+    page = request.build_page("webhooks", request.catalog[WEBHOOKS].items(), size=size, cursor="NextToken")
     return {**page, "webhooks": [_format_webhook(request, webhook, history) for webhook in page["webhooks"]]}
 
 

@@ -18,7 +18,7 @@ from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
-from sixfold_functions.policy.wildcards import path_like
+from sixfold_functions.policy.wildcards import matches_path
 
 BYTES_MAX = 1 << 30
 """Maximum size of an artifact before compression; the same as CodePipeline's limit for Git sources."""
@@ -58,8 +58,8 @@ def select_files(work: Path, selection: Selection, check: Check) -> Iterator[tup
     )
 
     def is_selected(path: str) -> bool:
-        return any(path_like(path, pattern) for pattern in included) and not any(
-            path_like(path, pattern) for pattern in excluded
+        return any(matches_path(path, pattern) for pattern in included) and not any(
+            matches_path(path, pattern) for pattern in excluded
         )
 
     for top in tops:
@@ -73,7 +73,7 @@ def _match_directories(work: Path, pattern: str, check: Check) -> list[Path]:
         check()
         if "*" in part or "?" in part:
             matches = [
-                path for directory in matches for path in sorted(directory.iterdir()) if path_like(path.name, part)
+                path for directory in matches for path in sorted(directory.iterdir()) if matches_path(path.name, part)
             ]
         else:
             matches = [directory / part for directory in matches]
@@ -111,7 +111,7 @@ async def unpack(
             return await GitRepositories(process.data_dir.resolve()).checkout(
                 artifact.repository, artifact.revision, target, shared=shared, submodules=submodules
             )
-        async with _scratch_directory(process) as scratch:
+        async with _open_scratch_directory(process) as scratch:
             await _save(process, artifact, scratch / "archive")
             await directories.run_in_thread(archive.unpack, scratch / "archive", target)
         return []
@@ -125,7 +125,7 @@ async def as_archive(process: Process, artifact: Artifact, format: str) -> Artif
     if artifact.format == format:
         return artifact
     with _translate_errors():
-        async with _scratch_directory(process) as scratch:
+        async with _open_scratch_directory(process) as scratch:
             source, converted = scratch / "source", scratch / "converted"
             if artifact.format == "git":
                 await unpack(process, artifact, scratch / "work", shared=True)
@@ -155,8 +155,8 @@ def _translate_errors() -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _scratch_directory(process: Process) -> AsyncIterator[Path]:
-    parent = directories.scratch_directory(process.data_dir)
+async def _open_scratch_directory(process: Process) -> AsyncIterator[Path]:
+    parent = directories.get_scratch_directory(process.data_dir)
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(dir=parent))
     try:

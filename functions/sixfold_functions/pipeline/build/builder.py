@@ -289,7 +289,7 @@ class Build:
                 f"{artifact.repository} at {artifact.revision}" if is_commit else f"{name}: {artifact.digest}"
             )
             submodules = may_read if self._options.submodules else None
-            target = self._files / self._input_directory(name)
+            target = self._files / self._get_input_directory(name)
             empty_submodules = await artifacts.unpack(
                 self._process, artifact, target, shared=shared, submodules=submodules
             )
@@ -298,7 +298,7 @@ class Build:
                 self._log.write_line(f"the submodules {', '.join(empty_submodules[:10])} are empty; {reason}")
         (self._files / "work").mkdir(exist_ok=True)
 
-    def _input_directory(self, name: str) -> str:
+    def _get_input_directory(self, name: str) -> str:
         return "work" if name == next(iter(self._inputs)) else f"inputs/{_to_identifier(name)}"
 
     def _read(self, path: str) -> bytes:
@@ -317,7 +317,7 @@ class Build:
         revision = next((artifact.revision for artifact in self._inputs.values()), "") or commit
         project = work.action.configuration.get("ProjectName") or work.action.name
         source_directories = {
-            f"CODEBUILD_SRC_DIR_{_to_identifier(name)}": str(inside / self._input_directory(name))
+            f"CODEBUILD_SRC_DIR_{_to_identifier(name)}": str(inside / self._get_input_directory(name))
             for name in self._inputs
         }
         build_variables = {

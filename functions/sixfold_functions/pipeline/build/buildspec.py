@@ -134,7 +134,7 @@ def parse(text: bytes, file: str = FILE) -> Buildspec:
         ),
         artifacts=_parse_artifacts(top["artifacts"]) if "artifacts" in top else {},
         reports=tuple(map(_parse_report, top["reports"].entries().values())) if "reports" in top else (),
-        cache=tuple(_validate(element, cache_path, element.text()) for element in _parse_list(paths)),
+        cache=tuple(_validate(element, to_cache_path, element.text()) for element in _parse_list(paths)),
         notes=tuple(notes),
     )
 
@@ -246,7 +246,7 @@ def _validate(value: Value, check: Callable[[str], str], text: str) -> str:
 # Values that both a file and an action can have.
 
 
-def cache_path(pattern: str) -> str:
+def to_cache_path(pattern: str) -> str:
     """Converts a buildspec's cache pattern to a path that starts with `work/` or `home/`. Raises ConfigurationError.
 
     Accepts CodeBuild's conventions: `/root` is the home directory, and `DIRECTORY/**/*` means the whole directory.
@@ -291,7 +291,7 @@ def parse_options(action: Action) -> BuildOptions:
     if max(len(options.cache), len(options.reports), len(action.output_variables)) > LIST_MAX:
         raise ConfigurationError(f"expected at most {LIST_MAX} cached paths, reports and output variables each")
     for path in options.cache:
-        cache_path(path)
+        to_cache_path(path)
     for name in action.output_variables:
         _validate_exported_name(name)
     if action.configuration.get("BatchEnabled", "").lower() == "true":
@@ -378,5 +378,5 @@ def load_for_action(action: Action, options: BuildOptions, read: Callable[[str],
         exported=tuple(dict.fromkeys((*spec.exported, *action.output_variables))),
         artifacts=artifacts,
         reports=(*spec.reports, *([Selection(files=tuple(options.reports))] if options.reports else [])),
-        cache=tuple(dict.fromkeys((*spec.cache, *map(cache_path, options.cache)))),
+        cache=tuple(dict.fromkeys((*spec.cache, *map(to_cache_path, options.cache)))),
     )

@@ -44,7 +44,7 @@ class Cache:
         if origin:
             with contextlib.suppress(GitError):
                 repository = self._repositories.get_id(origin.repository)
-                default = f"refs/heads/{self._repositories.default_branch(origin.repository)}"
+                default = f"refs/heads/{self._repositories.read_default_branch(origin.repository)}"
         own_scope = origin.ref if origin else ""
         if origin and origin.pull_request:
             own_scope = f"pull request {origin.pull_request}"
@@ -52,7 +52,7 @@ class Cache:
             own_scope = f"{own_scope} for {work.concurrency_group}"
         action = (work.pipeline, str(work.in_file), repository, work.stage, work.action.name, image)
         self._entries = {
-            scope: directories.cache_directory(process.data_dir) / _digest(*action, scope)
+            scope: directories.get_cache_directory(process.data_dir) / _compute_digest(*action, scope)
             for scope in (own_scope, default or own_scope)
         }
         """The cache directories to try, by ref. The build's own ref comes first."""
@@ -78,7 +78,10 @@ class Cache:
         os.utime(entry)
         count = 0
         for path in self._paths:
-            cached, target = entry / _digest(path), directories.resolve_within(self._directory, self._directory / path)
+            cached, target = (
+                entry / _compute_digest(path),
+                directories.resolve_within(self._directory, self._directory / path),
+            )
             if target and os.path.lexists(cached) and not os.path.lexists(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 subprocess.run(["cp", "-a", "--", cached, target], check=True, capture_output=True)
@@ -142,7 +145,9 @@ class Cache:
             # Skip a path that was already moved with its parent directory, or that now goes through a link.
             if directories.resolve_within(self._directory, sources[path]) == sources[path] and sources[path].exists():
                 # Between file systems, `shutil.move` would fill sparse files and copy each hard link.
-                subprocess.run(["mv", "--", sources[path], entry / _digest(path)], check=True, capture_output=True)
+                subprocess.run(
+                    ["mv", "--", sources[path], entry / _compute_digest(path)], check=True, capture_output=True
+                )
         directories.write(entry / _SIZE, b"%d" % size)
         return f"stored {size / (1 << 20):.1f} MiB in the cache"
 
@@ -169,5 +174,5 @@ def _get_lock(entry: Path) -> FileLock:
     return FileLock(entry.with_name(f"{entry.name[:2]}.lock"))
 
 
-def _digest(*parts: str) -> str:
+def _compute_digest(*parts: str) -> str:
     return hashlib.sha256("\0".join(parts).encode(errors="replace")).hexdigest()[:32]

@@ -36,20 +36,20 @@ def run_directory(data_dir: Path, run: str) -> Path:
     """Returns the directory of a run. Raises UsageError if the id is invalid."""
     if not _RUN.fullmatch(run):
         raise errors.UsageError(f"{run[:100]!r} is not the id of a build; list them with `sixfold pipeline show`")
-    return _root(data_dir) / "builds" / run
+    return _get_root(data_dir) / "builds" / run
 
 
-def scratch_directory(data_dir: Path) -> Path:
+def get_scratch_directory(data_dir: Path) -> Path:
     """Returns the directory for temporary files. What a crash leaves there is deleted after a day."""
-    return _root(data_dir) / "scratch"
+    return _get_root(data_dir) / "scratch"
 
 
-def cache_directory(data_dir: Path) -> Path:
+def get_cache_directory(data_dir: Path) -> Path:
     """Returns the directory that holds the caches of all builds."""
-    return _root(data_dir) / "caches"
+    return _get_root(data_dir) / "caches"
 
 
-def _root(data_dir: Path) -> Path:
+def _get_root(data_dir: Path) -> Path:
     return data_dir.resolve() / "pipeline"  # symbolic links to the data directory do not exist in a sandbox
 
 
@@ -115,11 +115,11 @@ async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
 
 def prune(data_dir: Path, now_s: float) -> None:
     """Deletes the directories of old builds, unless they are still running. Also deletes old temporary files."""
-    for changed_s, directory in list_newest_first(scratch_directory(data_dir)):
+    for changed_s, directory in list_newest_first(get_scratch_directory(data_dir)):
         if now_s - changed_s > _SCRATCH_RETENTION_S:
             remove(directory)
     total = 0
-    for count, (changed_s, directory) in enumerate(list_newest_first(_root(data_dir) / "builds"), 1):
+    for count, (changed_s, directory) in enumerate(list_newest_first(_get_root(data_dir) / "builds"), 1):
         for name in (LOG, TESTS):
             with contextlib.suppress(FileNotFoundError):
                 total += (directory / name).stat().st_size

@@ -76,7 +76,9 @@ def plan(
         *("--bind", str(directory / "tmp"), "/dev/shm", "--remount-ro", "/dev"),  # noqa: S108 (the sandbox's own)
         *(() if options.network else ("--unshare-net",)),
     )
-    wrapper = sandbox.wrapper(data_dir.resolve(), directory / "tmp", readable=readable, extra_options=extra_options)
+    wrapper = sandbox.build_wrapper(
+        data_dir.resolve(), directory / "tmp", readable=readable, extra_options=extra_options
+    )
     return Isolation(
         run=run,
         directory=directory,
@@ -99,7 +101,7 @@ def _plan_container(run: str, directory: Path, options: BuildOptions, user: Buil
     memory = f"{options.memory_mb * 2}m"
     podman_options = ("--http-proxy=false", "--image-volume=ignore", *(() if user else ("--userns=keep-id",)))
     command = (
-        *(engine, "run", "--rm", "--interactive", f"--name={_container_name(run)}", f"--env={MARK}={run}"),
+        *(engine, "run", "--rm", "--interactive", f"--name={_format_container_name(run)}", f"--env={MARK}={run}"),
         *(f"--user={uid}:{gid}", "--cap-drop=ALL", "--security-opt=no-new-privileges", "--read-only"),
         *(f"--memory={memory}", f"--memory-swap={memory}", f"--pids-limit={PROCESSES_MAX}"),
         *("--log-driver=none", "--no-healthcheck", *(() if options.network else ("--network=none",))),
@@ -124,7 +126,14 @@ async def remove_container(run: str) -> None:
     if engine := _find_engine():
         devnull = asyncio.subprocess.DEVNULL
         child = await asyncio.create_subprocess_exec(
-            engine, "rm", "--force", "--volumes", _container_name(run), stdin=devnull, stdout=devnull, stderr=devnull
+            engine,
+            "rm",
+            "--force",
+            "--volumes",
+            _format_container_name(run),
+            stdin=devnull,
+            stdout=devnull,
+            stderr=devnull,
         )
         try:
             await asyncio.wait_for(child.wait(), _REMOVE_TIMEOUT_S)
@@ -138,5 +147,5 @@ def _find_engine() -> str:
     return next(filter(None, map(shutil.which, [engine_name] if engine_name else ["podman", "docker"])), "")
 
 
-def _container_name(run: str) -> str:
+def _format_container_name(run: str) -> str:
     return f"sixfold-build-{run}"

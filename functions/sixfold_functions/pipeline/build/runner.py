@@ -15,7 +15,7 @@ import structlog
 from sixfold import Context, clock, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import BusError, Record, Start, TopicPartition
-from sixfold.bus.partitioner import partition_for
+from sixfold.bus.partitioner import select_partition
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories
@@ -109,7 +109,7 @@ async def _wait_until_ended(process: Process, work: Work, may_start: asyncio.Eve
     while True:
         try:
             partition = TopicPartition(
-                topic, partition_for(work.pipeline.encode(), (await bus.topics())[topic].partitions)
+                topic, select_partition(work.pipeline.encode(), (await bus.topics())[topic].partitions)
             )
             async with bus.assign([partition], start=Start("timestamp", work.started_at_ms - _SKEW_MS)) as consumer:
                 for batches in (

@@ -79,7 +79,7 @@ def _require_execution(
             f"{view.format_name(execution)} is {execution.status}; expected an execution {condition}"
         )
     if not pipeline.defined:
-        names = ", ".join(summary.name for summary in history.pipelines()[:10]) or "none"
+        names = ", ".join(summary.name for summary in history.list_pipelines()[:10]) or "none"
         raise errors.UsageError(
             f"there is no pipeline {selector!r}; the pipelines are: {names}. Push a commit with a pipeline.yaml to get one"
         )
@@ -92,13 +92,13 @@ def _build_view(process: Process, history: History, execution: Execution) -> vie
 
 
 async def _reload(process: Process, execution: Execution) -> Execution:
-    latest = (await client.history(process)).execution(execution.pipeline, execution.id)
+    latest = (await client.read_history(process)).find_execution(execution.pipeline, execution.id)
     if latest is None:
         raise errors.UsageError(f"the pipeline {execution.pipeline} was deleted")
     return latest
 
 
-def _execution_wait(execution: Execution) -> Wait:
+def _build_execution_wait(execution: Execution) -> Wait:
     return Wait(
         f"waiting for {view.format_name(execution)}", needs="functions", outcome="The execution continues afterwards"
     )
@@ -112,9 +112,9 @@ def _describe_progress(execution: Execution) -> str:
 async def _report_execution(process: Process, execution: Execution, *, follow: bool, as_json: bool) -> Result:
     """Returns the state of `execution` as a result. With `follow`, first shows its progress until it ends."""
     execution = await _reload(process, execution)
-    history = await client.history(process)
+    history = await client.read_history(process)
     live = Live(console=output.errors if as_json else output.console, auto_refresh=False, transient=True)
-    with live, _execution_wait(execution) as wait:
+    with live, _build_execution_wait(execution) as wait:
         while follow and execution.phase in model.ACTIVE:
             wait.update(_describe_progress(execution))
             live.update(view.render_tree(_build_view(process, history, execution)), refresh=True)
@@ -129,10 +129,10 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
     def matches_commit(execution: Execution) -> bool:
         return not commit or (execution.origin is not None and execution.origin.commit.startswith(commit))
 
-    history = await client.history(process)
+    history = await client.read_history(process)
     if commit and wait and _find(history, selector, matches_commit) is None:
         with Wait(f"waiting for an execution of {commit[:12]}", needs="functions") as commit_wait:
-            while _find(await client.history(process), selector, matches_commit) is None:
+            while _find(await client.read_history(process), selector, matches_commit) is None:
                 commit_wait.update(history.pipeline(selector.partition("/")[0]).ignored or "no push of it has arrived")
                 await process.clock.sleep(POLL_INTERVAL_S)
     execution = _require_execution(history, selector, matches_commit, commit and f"for commit {commit}")
@@ -159,7 +159,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
 
     notes: list[str] = []
     declaration = definition.parse(read_file(file), file.resolve().parent.name, "the default branch", str(file))
-    for action in declaration.actions():
+    for action in declaration.iter_actions():
         if action.provider == "CodeBuild" and action.input_artifacts[0].name == definition.SOURCE:
             path = file.parent / action.configuration["BuildspecOverride"]
             notes += buildspec.parse(read_file(path), str(path)).notes
@@ -182,8 +182,8 @@ async def list_(
 
     Example:  sixfold pipeline list web
     """
-    history = await client.history(process)
-    pipelines = [state for state in history.pipelines() if pipeline in (None, state.name)]
+    history = await client.read_history(process)
+    pipelines = [state for state in history.list_pipelines() if pipeline in (None, state.name)]
     pairs = [(state, execution) for state in pipelines for execution in history.executions(state.name)[:limit]]
     pairs.sort(key=lambda pair: -pair[1].started_at_ms)
     views = [view.build_view(process, *pair, tests=as_json) for pair in pairs[:limit]]
@@ -232,7 +232,7 @@ def logs(
                 raise errors.UsageError(
                     f"{view.format_name(current)} has no action {action!r}; expected {', '.join(names)}"
                 )
-            wait = exit_stack.enter_context(_execution_wait(current))
+            wait = exit_stack.enter_context(_build_execution_wait(current))
             while True:
                 wait.update(_describe_progress(current))
                 for run in current.runs:
@@ -263,11 +263,13 @@ async def _print_log(
     process: Process, execution: Execution, run: Run, *, live: bool, as_json: bool, alone: bool
 ) -> None:
     async def has_ended() -> bool:
-        latest = (await client.history(process, age_s_max=POLL_INTERVAL_S)).execution(execution.pipeline, execution.id)
+        latest = (await client.read_history(process, age_s_max=POLL_INTERVAL_S)).find_execution(
+            execution.pipeline, execution.id
+        )
         return ((latest and latest.run(run.id)) or run).status != model.IN_PROGRESS or latest is None
 
     order, stage = execution.get_action(run).run_order, execution.declaration.stage(run.stage)
-    is_parallel = stage is not None and sum(step.run_order == order for step in stage.steps(run.kind)) > 1
+    is_parallel = stage is not None and sum(step.run_order == order for step in stage.list_steps(run.kind)) > 1
     prefix = f"{run.name} | ".encode() if is_parallel and not alone else b""
 
     def write(lines: list[bytes]) -> None:
@@ -305,7 +307,7 @@ async def run(
     values = {name: value for name, _, value in (assignment.partition("=") for assignment in variable or ())}
     variables = [{"name": name, "value": value} for name, value in values.items()]
     response = await call_api(process, "StartPipelineExecution", name=pipeline, ref=ref, variables=variables or None)
-    started = _require_execution(await client.history(process), response["pipelineExecutionId"])
+    started = _require_execution(await client.read_history(process), response["pipelineExecutionId"])
     return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
@@ -337,7 +339,7 @@ async def approve(
         )
         return [action_run for action_run in runs if candidate.get_action(action_run).provider == "Manual"]
 
-    history = await client.history(process)
+    history = await client.read_history(process)
     target = _require_execution(history, execution, list_open_approvals, "that waits for an approval")
     candidates = history.executions(execution) or [target]
     choices = [
@@ -373,7 +375,7 @@ async def retry(
 
     Example:  sixfold pipeline retry web
     """
-    history, retryable_phases = await client.history(process), (Phase.FAILED, Phase.STOPPED)
+    history, retryable_phases = await client.read_history(process), (Phase.FAILED, Phase.STOPPED)
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
     )
@@ -399,13 +401,13 @@ async def rollback(
 
     Example:  sixfold pipeline rollback web deploy
     """
-    history = await client.history(process)
+    history = await client.read_history(process)
     predicate = history.rollback_filter(execution, stage)
     target = _require_execution(history, execution, predicate, f"that succeeded in the stage {stage} earlier")
     response = await call_api(
         process, "RollbackStage", pipelineName=target.pipeline, stageName=stage, targetPipelineExecutionId=target.id
     )
-    started = _require_execution(await client.history(process), response["pipelineExecutionId"])
+    started = _require_execution(await client.read_history(process), response["pipelineExecutionId"])
     return await _report_execution(process, started, follow=follow, as_json=as_json)
 
 
@@ -424,7 +426,7 @@ async def override(
         return [kind for kind in kinds if states.get(kind) in (model.IN_PROGRESS, model.FAILED)]
 
     target = _require_execution(
-        await client.history(process), execution, list_unmet_conditions, "that a condition holds back"
+        await client.read_history(process), execution, list_unmet_conditions, "that a condition holds back"
     )
     condition = list_unmet_conditions(target)[0]
     await call_api(
@@ -444,7 +446,7 @@ async def stop(
 
     Example:  sixfold pipeline stop web
     """
-    history = await client.history(process)
+    history = await client.read_history(process)
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in model.ACTIVE, "that has not ended"
     )

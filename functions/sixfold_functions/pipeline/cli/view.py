@@ -116,7 +116,9 @@ def build_view(process: Process, pipeline: Pipeline, execution: Execution, *, te
             StageView(
                 name=stage.name,
                 status=execution.stages[stage.name].status if stage.name in execution.stages else "",
-                actions=[build_action_view(stage.name, kind, step) for kind in _KINDS for step in stage.steps(kind)],
+                actions=[
+                    build_action_view(stage.name, kind, step) for kind in _KINDS for step in stage.list_steps(kind)
+                ],
             )
             for stage in ([execution.stage] if execution.rollback_to else execution.declaration.stages)
         ],
@@ -179,7 +181,7 @@ def render_tree(execution: ExecutionView) -> RenderableType:
             )
             for failure in action.tests.failures[:FAILED_TESTS_MAX] if action.tests else ():
                 leaf.add(
-                    f"[red]{output.escape_markup(failure.name)}[/red] {output.escape_markup(_first_line(failure.message))}"
+                    f"[red]{output.escape_markup(failure.name)}[/red] {output.escape_markup(_get_first_line(failure.message))}"
                 )
             if action.log_tail:
                 command = f"sixfold pipeline logs {execution.name} --action {action.name}"
@@ -203,10 +205,10 @@ def _format_summary(action: ActionView) -> str:
         *([f"attempt {action.attempts}"] if action.attempts > 1 else []),
         *([f"ran {action.starts} times, because its builder was interrupted"] if action.starts > 1 else []),
     ]
-    return f"{output.escape_markup(_first_line(action.summary))} [dim]{', '.join(notes)}[/dim]"
+    return f"{output.escape_markup(_get_first_line(action.summary))} [dim]{', '.join(notes)}[/dim]"
 
 
-def _first_line(text: str) -> str:
+def _get_first_line(text: str) -> str:
     return text.partition("\n")[0][:120]
 
 

@@ -34,14 +34,14 @@ class Provider(enum.Enum):
 
 
 def _describe(data_dir: Path, link: Connection) -> dict[str, Any]:
-    gateway = system_file.gateway_url(data_dir) or "https://GATEWAY"
+    gateway = system_file.read_gateway_url(data_dir) or "https://GATEWAY"
     fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 
 
 def _read_token(file: Path) -> str:
     try:
-        with base.standard_input() if file == Path("-") else file.open("rb") as stream:
+        with base.open_standard_input() if file == Path("-") else file.open("rb") as stream:
             return stream.read(_TOKEN_BYTES_MAX).decode(errors="replace").strip()
     except OSError as error:
         raise UsageError(f"--token-file: {file} cannot be read: {error.strerror}") from error
@@ -89,7 +89,7 @@ def connect(
                 )
 
     link, webhook_secret = base.run(fetch())
-    description = {**_describe(base.settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
+    description = {**_describe(base.get_settings(ctx).data_dir, link), "webhook_secret": webhook_secret}
     view = styled(
         "Connected {} as repository [bold]{}[/bold]. In its settings, add this webhook:\n"
         "  URL     {}\n"

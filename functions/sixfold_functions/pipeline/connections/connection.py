@@ -41,14 +41,14 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
         return "Secrets(…)"
 
 
-def _secrets_path(data_dir: Path, repository_id: str) -> Path:
+def _get_secrets_path(data_dir: Path, repository_id: str) -> Path:
     # Not in `pipeline/`, which compose.yaml shares with the builds' container.
     return data_dir / credentials.DIRECTORY / "connections" / f"{repository_id}.json"
 
 
 def read_secrets(data_dir: Path, connection: Connection) -> Secrets:
     """Returns the secrets of a connection. Raises UsageError if their file is missing or others can read it."""
-    file = _secrets_path(data_dir, connection.repository_id)
+    file = _get_secrets_path(data_dir, connection.repository_id)
     try:
         private_files.check(file)
         return msgspec.json.decode(file.read_bytes(), type=Secrets)
@@ -112,7 +112,7 @@ async def connect(
     requested = Connection(
         repository=name, repository_id="", provider=provider, remote=remote, url=url, api_url=api_url, forks=forks
     )
-    default_branch = await to_remote(requested, token).default_branch()  # fails before anything is created
+    default_branch = await to_remote(requested, token).read_default_branch()  # fails before anything is created
     async with catalog.lock(process) as pipeline_catalog:
         previous = await find(process, name)
         await _check_free(process, requested, previous)
@@ -120,14 +120,14 @@ async def connect(
         if name not in repositories.names():
             await repositories.create(name, branch=default_branch or "main")
         connection = msgspec.structs.replace(requested, repository_id=repositories.get_id(name))
-        file = _secrets_path(process.data_dir, connection.repository_id)
+        file = _get_secrets_path(process.data_dir, connection.repository_id)
         previous_secret = read_secrets(process.data_dir, previous).webhook_secret if previous and file.exists() else ""
         new_secrets = Secrets(token=token, webhook_secret=previous_secret or secrets.token_hex(32))
         private_files.make_directory(file.parent)
         private_files.replace(file, msgspec.json.encode(new_secrets), wipe=True)
         replaced_id = pipeline_catalog[CONNECTIONS].get(name, connection).repository_id
         if replaced_id != connection.repository_id:
-            _secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)
+            _get_secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)
         await catalog.write(process, CONNECTIONS.put(name, connection))
     mirror = git.Mirror(process, name, to_remote(connection, token))
     await mirror.update(None, actor=f"{provider}:{remote.partition('/')[0]}", options=["ci.skip"])
@@ -148,7 +148,7 @@ async def _check_free(process: Process, requested: Connection, previous: Connect
             )
     if previous and previous.remote.lower() != requested.remote.lower():
         raise UsageError(f"repository '{name}' is the mirror of {previous.remote}; choose another name with --name")
-    if not previous and name in repositories.names() and repositories.refs(name):
+    if not previous and name in repositories.names() and repositories.list_refs(name):
         raise UsageError(
             f"repository '{name}' exists and is not empty; choose another name with --name, or delete it with "
             f"`sixfold git delete {name}`"
@@ -165,7 +165,7 @@ async def disconnect(process: Process, repository: str, *, on_allowed: Callable[
             raise UsageError(f"there is no connection {repository!r}; `sixfold pipeline connections` lists all")
         connection = pipeline_catalog[CONNECTIONS][repository]
         await on_allowed()
-        _secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
+        _get_secrets_path(process.data_dir, connection.repository_id).unlink(missing_ok=True)
         await catalog.write(process, CONNECTIONS.delete(repository))
     return connection
 

@@ -75,7 +75,7 @@ class CredentialSeal(KeySeal):
         next_name = self._name.removesuffix(".next") if self._name.endswith(".next") else f"{self._name}.next"
         new_seal = CredentialSeal(next_name)
         new_seal.open(UnsealSecret(credentials=secret.credentials))
-        if self._key is not None and new_seal.shared_secret() == self._key:
+        if self._key is not None and new_seal.get_shared_secret() == self._key:
             raise RootKeyError(f"the credentials {self._name} and {next_name} are the same; a rotation needs a new key")
         return new_seal
 
@@ -100,7 +100,7 @@ class KeyFileSeal(KeySeal):
 
     @classmethod
     def from_parameters(cls, parameters: Mapping[str, str]) -> Self:
-        """Creates the seal from the parameters `parameters` in the root key file. Raises RootKeyError."""
+        """Creates the seal from `parameters` in the root key file. Raises RootKeyError."""
         return cls(seal.b64decode(parameters, "key", KEY_BYTES))
 
     def parameters(self) -> Mapping[str, str]:

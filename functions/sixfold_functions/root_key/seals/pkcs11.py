@@ -98,7 +98,7 @@ class TokenSeal(Seal):
             self._pin = None
             raise
 
-    def shared_secret(self) -> bytes:
+    def get_shared_secret(self) -> bytes:
         """Returns the PIN of the PKCS#11 token, so that other processes can use the token too.
 
         Raises SealedError if the PIN has not been entered.
@@ -118,7 +118,7 @@ class TokenSeal(Seal):
 
     def rotate(self, secret: UnsealSecret) -> TokenSeal:
         """Returns a seal with a new root key in the same PKCS#11 token. The method `destroy_key` deletes the old key."""
-        return self.new(self._module, self._token, self.shared_secret().decode())
+        return self.new(self._module, self._token, self.get_shared_secret().decode())
 
     def destroy_key(self) -> None:
         """Deletes the root key in the PKCS #11 token."""
@@ -129,7 +129,7 @@ class TokenSeal(Seal):
         return SealStatus(kind=self.kind, sealed=self._pin is None, waits_for=self.waits_for)
 
     def _call_token(self, operation: str, **data: bytes) -> bytes:
-        login = hashlib.sha256(msgspec.json.encode([self.parameters(), self.shared_secret()])).digest()
+        login = hashlib.sha256(msgspec.json.encode([self.parameters(), self.get_shared_secret()])).digest()
         if login in _WRONG_PINS:
             raise RootKeyError(
                 f"token {self._token}: the PIN is wrong, and this process does not try it again; "
@@ -140,7 +140,7 @@ class TokenSeal(Seal):
             "module": os.environ.get(MODULE, self._module),
             "token": self._token,
             "key": self._key_id,
-            "pin": self.shared_secret().decode(),
+            "pin": self.get_shared_secret().decode(),
             **{name: base64.b64encode(content).decode() for name, content in data.items()},
         }
         command = [sys.executable, "-m", "sixfold_functions.root_key.seals.pkcs11_process"]

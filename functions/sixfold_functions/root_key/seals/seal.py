@@ -50,7 +50,7 @@ class TokenUnavailableError(RootKeyError):
 
 
 @contextlib.contextmanager
-def root_key_errors() -> Iterator[None]:
+def translate_file_errors() -> Iterator[None]:
     """Converts a PrivateFileError in the `with` block to RootKeyError."""
     try:
         yield
@@ -67,7 +67,7 @@ class UnsealSecret:
     credentials: Path | None = None
     """Directory with the credentials from systemd."""
     shared_secret: bytes = b""
-    """Result of `Seal.shared_secret`, from another process."""
+    """Result of `Seal.get_shared_secret`, from another process."""
 
     def __repr__(self) -> str:
         return "UnsealSecret(…)"
@@ -114,7 +114,7 @@ class Seal(ABC):
         """Creates an open seal of the same kind with a new root key. Raises RootKeyError."""
 
     @abstractmethod
-    def shared_secret(self) -> bytes:
+    def get_shared_secret(self) -> bytes:
         """Returns the secret with which other processes can unlock the root key. Raises SealedError."""
 
     @abstractmethod
@@ -146,7 +146,7 @@ class KeySeal(Seal):
         Raises SealedError or RootKeyError.
         """
 
-    def shared_secret(self) -> bytes:
+    def get_shared_secret(self) -> bytes:
         """Returns the root key, so that other processes can use it too. Raises SealedError if the key is locked."""
         if self._key is None:
             raise SealedError(f"the root key is sealed; enter its {self.waits_for} with `sixfold kms unseal`")
@@ -155,11 +155,11 @@ class KeySeal(Seal):
     def wrap(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts with AES-256-GCM. Returns IV, ciphertext and tag."""
         iv = secrets.token_bytes(IV_BYTES)
-        return iv + AESGCM(self.shared_secret()).encrypt(iv, content, aad)
+        return iv + AESGCM(self.get_shared_secret()).encrypt(iv, content, aad)
 
     def unwrap(self, wrapped: bytes, aad: bytes) -> bytes:
         """Decrypts data that the method `wrap` has encrypted."""
-        key = self.shared_secret()
+        key = self.get_shared_secret()
         try:
             return AESGCM(key).decrypt(wrapped[:IV_BYTES], wrapped[IV_BYTES:], aad)
         except (InvalidTag, ValueError) as error:

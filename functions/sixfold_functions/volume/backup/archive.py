@@ -122,7 +122,7 @@ class Archive:
         self.timeline = max(timelines, default=0) if self._selected is None else self._selected
         self.start_lsn = max((parse_marker_lsn(name, START) for name in others), default=0)
         self.pruning_lsn = max([self.start_lsn, *(parse_marker_lsn(name, PRUNING) for name in others)])
-        self.backup_objects = set(timeline.objects_in(timeline.build_history(timelines, self.timeline), stored))
+        self.backup_objects = set(timeline.select_objects_in(timeline.build_history(timelines, self.timeline), stored))
         self.idle_markers = {idle_marker for number, idle_marker in idle_markers if number == self.timeline}
         if current_timeline := timelines.get(self.timeline):
             self.idle_markers.add(IdleMarker(current_timeline.at_ms, current_timeline.fork_lsn))
@@ -134,7 +134,7 @@ class Archive:
     def _read_timeline(self, number: int) -> timeline.Timeline:
         with contextlib.suppress(msgspec.DecodeError):
             stored_timeline = msgspec.json.decode(
-                self.store.read(chain.timeline_prefix(number) + timeline.FORK), type=timeline.Timeline
+                self.store.read(chain.format_timeline_prefix(number) + timeline.FORK), type=timeline.Timeline
             )
             if 0 <= stored_timeline.parent < stored_timeline.number == number:
                 return stored_timeline
@@ -142,7 +142,7 @@ class Archive:
 
     def _format_timeline_problem(self, number: int, problem: str) -> str:
         return (
-            f"{self.url}: object {self.volume}/{chain.timeline_prefix(number)}{timeline.FORK} {problem}; restore an earlier "
+            f"{self.url}: object {self.volume}/{chain.format_timeline_prefix(number)}{timeline.FORK} {problem}; restore an earlier "
             "version of the object, if the store keeps versions"
         )
 
@@ -184,7 +184,7 @@ class Archive:
     @property
     def latest_ms(self) -> int:
         """The latest time to which the backup can be restored; 0 if there is none."""
-        return chain.latest_ms(self.chain, self.idle_markers)
+        return chain.find_latest_ms(self.chain, self.idle_markers)
 
     def delete(self, backup_object: BackupObject) -> None:
         """Deletes an object that is no longer needed. Raises StoreError."""
@@ -309,11 +309,11 @@ class Archive:
         """Stores a marker (`idle_marker`) that the volume got no new records up to a certain time. Deletes older markers."""
         if idle_marker.last_lsn > self.chain.last_lsn or idle_marker.until_ms <= self.latest_ms:
             return
-        self.store.create(chain.timeline_prefix(self.timeline) + idle_marker.name, b"")
+        self.store.create(chain.format_timeline_prefix(self.timeline) + idle_marker.name, b"")
         earlier = [marker for marker in self.idle_markers if marker.until_ms < idle_marker.until_ms]
         self.idle_markers.add(idle_marker)
         for marker in earlier:
-            self.store.delete(chain.timeline_prefix(self.timeline) + marker.name)
+            self.store.delete(chain.format_timeline_prefix(self.timeline) + marker.name)
             self.idle_markers.discard(marker)
 
     # -- merging ---------------------------------------------------------------------------------------------------
@@ -369,9 +369,9 @@ class Archive:
 
         Raises ObjectDamagedError.
         """
-        where = self._describe_object(backup_object)
+        description = self._describe_object(backup_object)
         batches = object_format.decode_batches(
-            data, where, backup_object=backup_object, volume=self.volume, keyring=self.keyring
+            data, description, backup_object=backup_object, volume=self.volume, keyring=self.keyring
         )
         return timeline.truncate_batches(batches, backup_object.last_lsn) if backup_object.stored_lsn else batches
 
@@ -467,10 +467,10 @@ class Archive:
 
         Raises ObjectDamagedError or ObjectMissingError.
         """
-        start = object_format.blocks_offset(head) + block.position
-        data, where = self.store.read(backup_object.name, start, block.size), self._describe_object(backup_object)
-        cipher = object_format.open_cipher(head, self.keyring, where)
-        batches = object_format.decode_block(data, block, where, cipher, head.blocks.index(block))
+        start = object_format.compute_blocks_offset(head) + block.position
+        data, description = self.store.read(backup_object.name, start, block.size), self._describe_object(backup_object)
+        cipher = object_format.open_cipher(head, self.keyring, description)
+        batches = object_format.decode_block(data, block, description, cipher, head.blocks.index(block))
         return list(timeline.truncate_batches(batches, backup_object.last_lsn))
 
     def find_point(self, at_ms: int) -> restore_plan.RestorePoint:

@@ -73,10 +73,10 @@ class BackupObject(NamedTuple):
     @property
     def name(self) -> str:
         span = "-".join(f"{number:020d}" for number in self.stored[1:5])
-        return f"{timeline_prefix(self.timeline)}redo/{self.level}/{span}"
+        return f"{format_timeline_prefix(self.timeline)}redo/{self.level}/{span}"
 
 
-def timeline_prefix(timeline: int) -> str:
+def format_timeline_prefix(timeline: int) -> str:
     """Returns the name prefix of a timeline's objects in the backup: `timelines/N/`, or empty for timeline 0."""
     return f"timelines/{timeline}/" if timeline else ""
 
@@ -135,7 +135,7 @@ class Tail(NamedTuple):
     origin_epoch: int = 0
     last_ms: int = 0
 
-    def next_batches(self, batches: Iterable[VolumeRedoBatch], commit_lsn: int) -> Iterator[BackupBatch]:
+    def select_next_batches(self, batches: Iterable[VolumeRedoBatch], commit_lsn: int) -> Iterator[BackupBatch]:
         """Yields the `batches` from a storage node that continue the backup and end at or before `commit_lsn`.
 
         Later batches may still change. Raises HistoryError if a batch belongs to another volume with the same name.
@@ -157,7 +157,7 @@ class Tail(NamedTuple):
             yield from_redo_batch(batch)
 
 
-def latest_idle_marker(
+def find_latest_idle_marker(
     acks: Iterable[VolumeNodeAcknowledged], quorum: Quorum = FOUR_OF_SIX, *, membership: Membership = INITIAL
 ) -> IdleMarker | None:
     """Finds the latest time up to which all records of the volume are known, from the nodes' acknowledgements.
@@ -174,7 +174,9 @@ def latest_idle_marker(
     voting = [ack for ack in voting if ack.epoch == epoch]
     if any(ack.membership_version > membership.version for ack in voting):
         return None  # the caller does not know that membership yet
-    stored_ms = quorum.joint_durable_lsn({ack.node: ack.last_batch_ms for ack in voting}, membership.quorum_sets)
+    stored_ms = quorum.compute_joint_durable_lsn(
+        {ack.node: ack.last_batch_ms for ack in voting}, membership.quorum_sets
+    )
     markers = [
         IdleMarker(min(stored_ms, ack.last_batch_ms) - 1, ack.commit_lsn)
         for ack in voting
@@ -227,7 +229,7 @@ def build_chain(objects: Iterable[BackupObject], start_lsn: int = 0) -> Chain:
         lsn = best.last_lsn
 
 
-def latest_ms(object_chain: Chain, idle_markers: Iterable[IdleMarker]) -> int:
+def find_latest_ms(object_chain: Chain, idle_markers: Iterable[IdleMarker]) -> int:
     """Returns the latest time to which a backup can be restored; 0 if there is none.
 
     `object_chain` lists the backup's objects. `idle_markers` mark times at which the volume had no new records.

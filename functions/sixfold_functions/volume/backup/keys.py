@@ -125,10 +125,10 @@ def read_kms_key(archive: Archive) -> str:
 
 def _create_key_provider(process: Process, archive: Archive, settings: KeySettings) -> key_provider.KeyProvider:
     label = f"the backup of volume {archive.volume}"
-    return key_provider.KeyProvider(process, settings, label=label, context=_encryption_context(archive))
+    return key_provider.KeyProvider(process, settings, label=label, context=_build_encryption_context(archive))
 
 
-def _encryption_context(archive: Archive) -> dict[str, str]:
+def _build_encryption_context(archive: Archive) -> dict[str, str]:
     return {"volume": archive.volume, "node": "backup"}
 
 

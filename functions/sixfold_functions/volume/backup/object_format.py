@@ -158,7 +158,7 @@ def pack_object(head: ObjectHead, blocks: Iterable[bytes]) -> bytes:
     return b"".join([prelude, head_json, *blocks])
 
 
-def blocks_offset(head: ObjectHead) -> int:
+def compute_blocks_offset(head: ObjectHead) -> int:
     """Returns the byte position of the first block in the backup object that has the header `head`."""
     return PRELUDE_BYTES + len(msgspec.json.encode(head))
 
@@ -295,7 +295,7 @@ def _check_continuity(batches: Iterable[BackupBatch], head: ObjectHead, location
 
 def list_format_versions(data_dir: Path) -> Iterator[tuple[str, int]]:
     """Yields path and version of the newest object in each local backup directory, for `sixfold upgrade --check`."""
-    for directory, _, names in os.walk(settings.default_directory(data_dir)):
+    for directory, _, names in os.walk(settings.get_default_directory(data_dir)):
         if names:
             path = Path(directory, max(names))
             with contextlib.suppress(FileNotFoundError), path.open("rb") as file:  # objects are merged and deleted

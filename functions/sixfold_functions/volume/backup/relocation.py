@@ -69,7 +69,7 @@ def move(
     local = _open_local_store(data_dir)
     with _lock_move(data_dir):
         _finish(data_dir, progress)
-        old_url = settings.backup_urls(data_dir)[-1]
+        old_url = settings.list_backup_urls(data_dir)[-1]
         if old_url != url:
             for volume in _list_volumes(old_url, excluded_volumes):
                 _copy(data_dir, volume, old_url, url, progress, overwrite=True)
@@ -90,7 +90,7 @@ def catch_up(data_dir: Path, volume: str, old_url: str, progress: Progress = lam
 
     Raises StoreError, BackupError, ObjectDamagedError and OSError.
     """
-    url = settings.backup_urls(data_dir)[-1]
+    url = settings.list_backup_urls(data_dir)[-1]
     if url != old_url:
         _copy(data_dir, volume, old_url, url, progress, overwrite=False)
 

@@ -236,7 +236,7 @@ def _build_origin(
     )
 
 
-def earliest_ms(archive: Archive) -> int:
+def find_earliest_ms(archive: Archive) -> int:
     """Returns the earliest time to which the backup can be restored; 0 if there is none."""
     if not archive.start_lsn:
         return archive.first_ms
@@ -244,7 +244,7 @@ def earliest_ms(archive: Archive) -> int:
 
 
 def _too_early_error(archive: Archive, at_ms: int) -> RestoreError:
-    first_ms = earliest_ms(archive)
+    first_ms = find_earliest_ms(archive)
     return RestoreError(
         f"volume {archive.volume}: the log up to LSN {archive.pruning_lsn} is deleted, and no snapshot is as old as "
         f"{clock.format_ms(at_ms)}; "
@@ -261,7 +261,7 @@ def choose_time(archive: Archive, at_ms: int | None, *, or_earlier: bool = False
     """
     archive.select(None)
     newest = archive.timeline
-    if at_ms is not None and (number := timeline.timeline_at(archive.timelines, at_ms)) != newest:
+    if at_ms is not None and (number := timeline.find_timeline_at(archive.timelines, at_ms)) != newest:
         archive.select(number)
         if at_ms > archive.latest_ms and not _has_gap(archive) and not or_earlier:
             # The volume did not exist at that time: it was lost. So use the state to which it was restored later.
@@ -287,7 +287,7 @@ def choose_time(archive: Archive, at_ms: int | None, *, or_earlier: bool = False
             f"volume {archive.volume}: {clock.format_ms(at_ms)} is later than the latest restorable time, "
             f"{clock.format_ms(latest_ms)}.{gap}"
         )
-    if archive.start_lsn and not 0 < earliest_ms(archive) <= at_ms:
+    if archive.start_lsn and not 0 < find_earliest_ms(archive) <= at_ms:
         raise _too_early_error(archive, at_ms)
     return at_ms
 
@@ -310,7 +310,7 @@ def start_timeline(archive: Archive, at_ms: int, now_ms: int) -> VolumeRestored:
     new_timeline = timeline.Timeline(
         number=max(archive.timelines, default=0) + 1,
         parent=archive.timeline,
-        epoch=timeline.next_epoch(archive.timelines, point.origin_epoch),
+        epoch=timeline.compute_next_epoch(archive.timelines, point.origin_epoch),
         fork_lsn=point.last_lsn,
         fork_epoch=point.origin_epoch,
         fork_ms=archive.read_batch(point.last_lsn).committed_at_ms if point.last_lsn else 0,
@@ -320,7 +320,7 @@ def start_timeline(archive: Archive, at_ms: int, now_ms: int) -> VolumeRestored:
         ),
     )
     if not archive.store.create(
-        chain.timeline_prefix(new_timeline.number) + timeline.FORK, msgspec.json.encode(new_timeline)
+        chain.format_timeline_prefix(new_timeline.number) + timeline.FORK, msgspec.json.encode(new_timeline)
     ):
         raise RestoreError(f"{archive.url}: another process is restoring volume {archive.volume} under its own name")
     return msgspec.structs.replace(origin, epoch=new_timeline.epoch)
@@ -352,7 +352,7 @@ async def announce(bus: Bus, origin: VolumeRestored, *, registry: TypeRegistry, 
 
     This must be the volume's first event. Raises RestoreError if the volume already has other events.
     """
-    await bus.create_topics(topics.specs(origin.volume))
+    await bus.create_topics(topics.build_specs(origin.volume))
     names = placement.topics(origin.volume)
     record = publisher.create_record(origin, source="/volumes/restore", clock=clock, topic=names.redo)
     ends = [
@@ -400,7 +400,7 @@ async def _transfer_snapshot(
         raise RestoreError(f"the snapshots of volume {archive.volume} changed during the restore; try again")
     target_archive = Archive(archive.root_store, origin.volume)
     await asyncio.to_thread(target_archive.refresh)
-    await bus.create_topics(topics.specs(origin.volume))
+    await bus.create_topics(topics.build_specs(origin.volume))
     target_snapshots = [
         (snapshot.lsn, snapshot.committed_ms)
         for snapshot in await asyncio.to_thread(snapshots.list_snapshots, target_archive)
@@ -481,9 +481,11 @@ async def create_volume(
     After an interruption, call this function again with the same `at_ms`. If some directories already exist, start the
     volume instead: the other nodes create their logs. Raises RestoreError, StoreError, ObjectDamagedError and LogError.
     """
-    topics.specs(volume)  # checks the name
+    topics.build_specs(volume)  # checks the name
     directories = (
-        {node: disk.node_directory(data_dir, volume, node) for node in placement.NODES} if data_dir is not None else {}
+        {node: disk.get_node_directory(data_dir, volume, node) for node in placement.NODES}
+        if data_dir is not None
+        else {}
     )
     existing_directories = [str(directory) for directory in directories.values() if directory.exists()]
     if existing_directories:

@@ -57,7 +57,7 @@ def build_restored_event(
     identity = f"{volume}\0{url}\0{source}\0{point.last_lsn}\0{point.origin_epoch}\0{shared}\0{first_lsn}".encode()
     return VolumeRestored(
         volume=volume,
-        epoch=epochs.next_epoch(point.origin_epoch, zlib.crc32(identity)),
+        epoch=epochs.compute_next_epoch(point.origin_epoch, zlib.crc32(identity)),
         url=url,
         source=source,
         last_lsn=point.last_lsn,

@@ -49,10 +49,10 @@ class Pruner:
         usable = snapshots.filter_usable(archive, all_snapshots)
         if not usable or not snapshots.is_in_log(archive, usable[0]) or not self._is_intact(usable[0]):
             return 0
-        if (lsn := self._deletable_lsn(all_snapshots)) > archive.start_lsn:
+        if (lsn := self._compute_deletable_lsn(all_snapshots)) > archive.start_lsn:
             archive.store.replace(f"{PRUNING}{lsn:020d}", b"")
             archive.refresh()
-            if self._deletable_lsn(self._read_snapshots()) >= lsn:
+            if self._compute_deletable_lsn(self._read_snapshots()) >= lsn:
                 archive.mark_log_start(lsn, self._retention_ms)
         self._delete_log()
         return usable[0].first_lsn - 1
@@ -73,7 +73,7 @@ class Pruner:
             self._verified.add(snapshot)
         return True
 
-    def _deletable_lsn(self, all_snapshots: list[Snapshot]) -> int:
+    def _compute_deletable_lsn(self, all_snapshots: list[Snapshot]) -> int:
         archive = self._archive
         window_ms = archive.latest_ms - self._retention_ms
         bases = _find_base_snapshots(archive, all_snapshots, window_ms)
@@ -102,7 +102,7 @@ class Pruner:
         Also deletes the data of snapshot uploads that never finished.
         """
         archive = self._archive
-        numbers = timeline.timelines_since(archive.timelines, archive.latest_ms - self._retention_ms)
+        numbers = timeline.list_timelines_since(archive.timelines, archive.latest_ms - self._retention_ms)
         needed = {
             snapshot for number in numbers for snapshot in snapshots.filter_usable(archive, all_snapshots, number)
         }
@@ -123,7 +123,7 @@ def _find_base_snapshots(archive: Archive, all_snapshots: list[Snapshot], window
     was in use since that time. Returns None if one of these timelines has no snapshot from that time or earlier.
     """
     bases = []
-    for number in timeline.timelines_since(archive.timelines, window_ms):
+    for number in timeline.list_timelines_since(archive.timelines, window_ms):
         usable = snapshots.filter_usable(archive, all_snapshots, number)
         if not usable or usable[0].committed_ms > window_ms:
             return None
@@ -177,7 +177,7 @@ def _check_unneeded(archive: Archive, snapshot: Snapshot) -> None:
         return  # the backup has the whole log
     others = [other for other in snapshots.read_catalog(archive).snapshots if other != snapshot]
     window_ms = archive.latest_ms - archive.read_retention_ms()
-    for number in timeline.timelines_since(archive.timelines, window_ms):
+    for number in timeline.list_timelines_since(archive.timelines, window_ms):
         earlier = [
             other for other in snapshots.filter_usable(archive, others, number) if other.first_lsn > archive.pruning_lsn
         ]

@@ -62,7 +62,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     def name(self) -> str:
         return f"{MANIFESTS}{self.lsn:020d}-{self.timeline}"
 
-    def part_name(self, number: int) -> str:
+    def format_part_name(self, number: int) -> str:
         """Returns the name of the object that has the part `number` of this snapshot's data. The first part is 1."""
         return f"{PARTS}{self.upload}/{number:06d}"
 
@@ -176,16 +176,16 @@ def write_part(archive: Archive, snapshot: Snapshot, number: int, data: bytes, *
     """
     writing = object_format.ObjectBuilder(_format_owner(snapshot), archive.keyring)
     writing.add(BackupBatch(number, 0, 0, 0, [number] if is_last else [], [data]))
-    archive.store.replace(snapshot.part_name(number), writing.finish()[1])
+    archive.store.replace(snapshot.format_part_name(number), writing.finish()[1])
 
 
 def _describe_part(snapshot: Snapshot, url: str, number: int) -> str:
-    return f"{url}: object {snapshot.holder}/{snapshot.part_name(number)} of the snapshot at LSN {snapshot.lsn}"
+    return f"{url}: object {snapshot.holder}/{snapshot.format_part_name(number)} of the snapshot at LSN {snapshot.lsn}"
 
 
 def _read_raw_part(archive: Archive, snapshot: Snapshot, number: int) -> bytes:
     try:
-        return archive.root_store.read(f"{snapshot.holder}/{snapshot.part_name(number)}")
+        return archive.root_store.read(f"{snapshot.holder}/{snapshot.format_part_name(number)}")
     except ObjectMissingError:
         raise ObjectDamagedError(
             f"{_describe_part(snapshot, archive.url, number)} is missing; use another snapshot"
@@ -255,7 +255,7 @@ def reencrypt(archive: Archive, snapshot: Snapshot) -> Iterator[bool]:
     if current is None or snapshot.holder != archive.volume:
         return
     for number in range(1, snapshot.parts + 1):
-        start = archive.store.read(snapshot.part_name(number), 0, object_format.HEAD_BYTES_GUESS)
+        start = archive.store.read(snapshot.format_part_name(number), 0, object_format.HEAD_BYTES_GUESS)
         envelope = object_format.parse_head(start, _describe_part(snapshot, archive.url, number)).envelope
         is_stale = envelope is None or envelope.data_key != current.blob
         if is_stale:

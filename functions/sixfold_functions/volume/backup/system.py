@@ -90,12 +90,12 @@ def list_volume_backups(url: str, at_ms: int | None = None) -> list[VolumeBackup
     for volume in list_volumes(store):
         archive = Archive(store, volume)
         archive.refresh()
-        if at_ms is not None and (number := timeline.timeline_at(archive.timelines, at_ms)) != archive.timeline:
+        if at_ms is not None and (number := timeline.find_timeline_at(archive.timelines, at_ms)) != archive.timeline:
             archive.select(number)
         backups.append(
             VolumeBackup(
                 volume=volume,
-                earliest_ms=restore.earliest_ms(archive) if archive.start_lsn else 0,
+                earliest_ms=restore.find_earliest_ms(archive) if archive.start_lsn else 0,
                 latest_ms=archive.latest_ms,
                 last_lsn=archive.chain.last_lsn,
                 encrypted=bool(keys.read_kms_key(archive)),
@@ -170,8 +170,8 @@ def _store_requests(process: Process, url: str, requests: Mapping[str, _RestoreR
         directory.replace(volume, msgspec.json.encode(request))
 
 
-def _node_directories(process: Process, volume: str) -> dict[str, Path]:
-    return {node: disk.node_directory(process.data_dir, volume, node) for node in placement.NODES}
+def _get_node_directories(process: Process, volume: str) -> dict[str, Path]:
+    return {node: disk.get_node_directory(process.data_dir, volume, node) for node in placement.NODES}
 
 
 async def _build_request(process: Process, archive: Archive, at_ms: int | None, *, or_earlier: bool) -> _RestoreRequest:
@@ -182,7 +182,7 @@ async def _build_request(process: Process, archive: Archive, at_ms: int | None, 
     """
     volume, bus = archive.volume, process.require_bus()
     target_ms = await asyncio.to_thread(restore.choose_time, archive, at_ms, or_earlier=or_earlier)
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     redo = placement.topics(volume).redo
     end = max(
         [
@@ -198,9 +198,9 @@ async def _build_request(process: Process, archive: Archive, at_ms: int | None, 
     ):
         return _RestoreRequest(archive.url, existing_origin.timeline, target_ms)  # the same restore was interrupted
     existing_directories = [
-        str(directory) for directory in _node_directories(process, volume).values() if directory.exists()
+        str(directory) for directory in _get_node_directories(process, volume).values() if directory.exists()
     ]
-    if existing_directories or end or (await bus.offsets(discovery.partition(volume))).end:
+    if existing_directories or end or (await bus.offsets(discovery.get_partition(volume))).end:
         leftover = existing_directories[0] if existing_directories else "records in its topics"
         raise restore.RestoreError(
             f"volume {volume} can come back under its own name only where nothing of it is left, found {leftover}; "
@@ -226,7 +226,7 @@ async def _restore(
     origin = await _read_origin(process, volume)
     assert origin is not None
     missing = {
-        node: directory for node, directory in _node_directories(process, volume).items() if not directory.exists()
+        node: directory for node, directory in _get_node_directories(process, volume).items() if not directory.exists()
     }
     if missing and process.bus_url.startswith("embedded") and not read({}, os.environ).kms_key:
         await asyncio.to_thread(archive.select, origin.timeline)
@@ -256,7 +256,7 @@ async def complete_restore(process: Process, volume: str) -> None:
             return  # another service was faster
         request = msgspec.json.decode(path.read_bytes(), type=_RestoreRequest)
         bus = process.require_bus()
-        await bus.create_topics(topics.specs(volume))
+        await bus.create_topics(topics.build_specs(volume))
         origin = await _read_origin(process, volume)
         if origin is None:
             archive = await asyncio.to_thread(_open_source_archive, process, volume, request)
@@ -275,7 +275,7 @@ def _open_source_archive(process: Process, volume: str, request: _RestoreRequest
 
     If the backup was moved after the request was written, uses its new location.
     """
-    store = object_store.open_store(settings.backup_urls(process.data_dir)[-1])
+    store = object_store.open_store(settings.list_backup_urls(process.data_dir)[-1])
     has_moved = store.url != request.url and volume in list_volumes(store)
     return Archive(store if has_moved else object_store.open_store(request.url), volume, request.timeline)
 

@@ -80,7 +80,7 @@ def has_record(history: Forks, number: int, lsn: int) -> bool:
     return number in history and ((fork := history[number]) is None or lsn <= fork.fork_lsn)
 
 
-def objects_in(history: Forks, stored: Iterable[BackupObject]) -> Iterator[BackupObject]:
+def select_objects_in(history: Forks, stored: Iterable[BackupObject]) -> Iterator[BackupObject]:
     """Yields the backup objects in `stored` that have records of the timelines in `history`.
 
     A timeline is a branch of the log. `history` is one timeline with its ancestors. If only the beginning of an object
@@ -113,22 +113,22 @@ def truncate_batches(batches: Iterable[BackupBatch], last_lsn: int) -> Iterator[
             )
 
 
-def timeline_at(timelines: Mapping[int, Timeline], at_ms: int) -> int:
+def find_timeline_at(timelines: Mapping[int, Timeline], at_ms: int) -> int:
     """Returns the number of the timeline (branch of the backup's history) that was in use at the time `at_ms`."""
     return max((timeline.number for timeline in timelines.values() if timeline.created_at_ms <= at_ms), default=0)
 
 
-def timelines_since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
+def list_timelines_since(timelines: Mapping[int, Timeline], at_ms: int) -> list[int]:
     """Returns the numbers of all timelines (branches of the backup's history) that were in use at or after `at_ms`."""
-    first = timeline_at(timelines, at_ms)
+    first = find_timeline_at(timelines, at_ms)
     return [first, *(number for number in timelines if number > first)]
 
 
-def next_epoch(timelines: Mapping[int, Timeline], fork_epoch: int) -> int:
+def compute_next_epoch(timelines: Mapping[int, Timeline], fork_epoch: int) -> int:
     """Returns the first epoch for a restored volume's new history (timeline).
 
     It is far above all epochs that the volume can have used before. `fork_epoch` is the epoch in which the last
     restored record was first written.
     """
     highest = max([fork_epoch, *(timeline.epoch for timeline in timelines.values())])
-    return epochs.make_epoch(epochs.counter(highest) + EPOCH_GAP, len(timelines) + 1)
+    return epochs.make_epoch(epochs.get_counter(highest) + EPOCH_GAP, len(timelines) + 1)

@@ -280,7 +280,7 @@ class BackupService:
         writer has told it that the record is durable. So the last records can be left out if no writer runs.
         """
         async with self._node_client, self._members:
-            durable_lsn = self._durable_lsn(await self._source.statuses())
+            durable_lsn = self._compute_durable_lsn(await self._source.fetch_statuses())
             deadline = self._clock.monotonic() + SINGLE_RUN_TIMEOUT_S
             while True:
                 await self.step()
@@ -288,7 +288,7 @@ class BackupService:
                     return
                 await self._clock.sleep(topics.BUS_RETRY_S)
 
-    def _durable_lsn(self, acks: list[VolumeNodeAcknowledged]) -> int:
+    def _compute_durable_lsn(self, acks: list[VolumeNodeAcknowledged]) -> int:
         """Returns the LSN up to which a write quorum has all records. `acks` holds the nodes' acknowledgements."""
         epoch = max((ack.epoch for ack in acks), default=0)
         tracker = QuorumTracker(epoch=epoch, membership=self._members.membership)
@@ -304,7 +304,7 @@ class BackupService:
         Raises StoreError, BackupError, ObjectDamagedError, KeyMissingError or BusError.
         """
         membership, requested_at_ms = self._members.membership, clocks.now_ms(self._clock)
-        acks = await self._filter_current_timeline(await self._source.statuses())
+        acks = await self._filter_current_timeline(await self._source.fetch_statuses())
         assert self._tail is not None
         self._is_empty = bool(acks) and not any((self._tail.last_lsn, *(ack.complete_lsn for ack in acks)))
         compacted_error: CompactedError | None = None
@@ -331,7 +331,7 @@ class BackupService:
                     "The backup can still be restored, but it cannot continue, because it must have every "
                     "record. Start a new backup at another place (--to URL), and store a snapshot there"
                 )
-        idle_marker = chain.latest_idle_marker(acks, membership=membership)
+        idle_marker = chain.find_latest_idle_marker(acks, membership=membership)
         if self._is_empty and sum(not ack.joining for ack in acks) >= quorum.FOUR_OF_SIX.write:
             idle_marker = chain.IdleMarker(requested_at_ms - 1, 0)  # an empty volume's writer sends timestamps rarely
         if self._is_same_volume and idle_marker is not None:
@@ -366,7 +366,7 @@ class BackupService:
         for backup_object in list(archive.unmergeable):
             for ack in acks:
                 with contextlib.suppress(*node_client.READ_ERRORS):
-                    replies = self._source.batches(
+                    replies = self._source.read_batches(
                         ack.node, backup_object.first_lsn, min(backup_object.last_lsn, ack.commit_lsn)
                     )
                     batches = [chain.from_redo_batch(batch) async for reply in replies for batch in reply]
@@ -444,7 +444,7 @@ class BackupService:
             return not self._tail.last_lsn
         is_same: bool | None = None
         try:
-            async for node_batches in self._source.batches(ack.node, lsn, lsn):
+            async for node_batches in self._source.read_batches(ack.node, lsn, lsn):
                 is_same = await self._is_same_batch(node_batches[0], lsn)
                 break
         except CompactedError:
@@ -483,7 +483,7 @@ class BackupService:
         pending_batches: list[chain.BackupBatch] = []
         size = 0
         first_lsn = self._tail.last_lsn + 1
-        async for node_batches in self._source.batches(node, first_lsn, commit_lsn):
+        async for node_batches in self._source.read_batches(node, first_lsn, commit_lsn):
             for batch in self._select_next_batches(node_batches, pending_batches, commit_lsn):
                 pending_batches.append(batch)
                 size += sum(map(len, batch.payloads))
@@ -501,7 +501,7 @@ class BackupService:
             last = pending_batches[-1]
             tail = chain.Tail(last.last_lsn, last.origin_epoch, last.committed_at_ms)
         try:
-            return list(tail.next_batches(node_batches, commit_lsn))
+            return list(tail.select_next_batches(node_batches, commit_lsn))
         except chain.HistoryError as error:
             raise OtherVolumeError(
                 f"{self._archive.url}: cannot continue the backup of volume {self._archive.volume}: {error}. "

@@ -124,7 +124,7 @@ def verify(archive: Archive, *, decrypt: bool = True) -> VerificationReport:
         records=max(object_chain.last_lsn - archive.start_lsn, 0),
         bytes=sum(backup_object.size for backup_object in archive.backup_objects),
         last_lsn=object_chain.last_lsn,
-        latest_ms=chain.latest_ms(object_chain, archive.idle_markers),
+        latest_ms=chain.find_latest_ms(object_chain, archive.idle_markers),
         findings=findings,
         keys=dict(key_counts),
         first_lsn=archive.start_lsn + 1,
@@ -237,7 +237,7 @@ async def compare(
     compared: list[str] = []
     findings: list[Finding] = []
     source = node_client.BatchSource(reader, registry)
-    for ack in await source.statuses():
+    for ack in await source.fetch_statuses():
         if ack.node not in set(nodes):
             continue
         last_lsn = min(ack.commit_lsn, archive.chain.last_lsn)
@@ -271,7 +271,7 @@ async def _find_difference_above(
     source: node_client.BatchSource, archive: Archive, node: str, lsn: int, last_lsn: int, progress: Progress
 ) -> str:
     backup_batches = archive.read_batches(lsn + 1, last_lsn)
-    async for node_batches in source.batches(node, lsn + 1, last_lsn):
+    async for node_batches in source.read_batches(node, lsn + 1, last_lsn):
         for batch in node_batches:
             backup_batch = next(backup_batches, None)
             node_fields = (batch.first_lsn, batch.origin_epoch, batch.committed_at_ms, batch.payloads)

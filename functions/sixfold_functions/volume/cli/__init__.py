@@ -81,7 +81,7 @@ def _load_records(data: str | None, file: Path | None, count: int | None, size: 
         return (f"{number:020d} ".encode().ljust(size, b".")[:size] for number in range(count))
     assert file is not None
     try:
-        with progress.reporting(), base.standard_input() if str(file) == "-" else file.open("rb") as stream:
+        with progress.report_waits(), base.open_standard_input() if str(file) == "-" else file.open("rb") as stream:
             raw = stream.read()
     except OSError as error:
         raise errors.UsageError(f"cannot read {file}: {error.strerror}") from error
@@ -222,7 +222,7 @@ async def _replace(
         with Wait(
             f"filling {replacement.replacement}",
             outcome=_format_replacement(replacement),
-            needs=_node_process(name, replacement),
+            needs=_find_node_process(name, replacement),
         ) as catch_up:
 
             def show_progress(state: VolumeState) -> None:
@@ -236,7 +236,7 @@ async def _replace(
                 raise
 
 
-def _node_process(name: str, replacement: nodes.Replacement) -> str:
+def _find_node_process(name: str, replacement: nodes.Replacement) -> str:
     """Returns the supervised process that a replacement needs; empty if that is not known."""
     is_known = name == placement.DEFAULT_VOLUME and not replacement.undone
     return f"{STORAGE}{replacement.replacement}" if is_known else ""
@@ -269,7 +269,7 @@ async def stop(ctx: typer.Context, names: Names) -> Result:
 
     Example:  sixfold volume stop a
     """
-    return await _control_nodes(base.settings(ctx).data_dir, "stop", names)
+    return await _control_nodes(base.get_settings(ctx).data_dir, "stop", names)
 
 
 @command(app)
@@ -278,7 +278,7 @@ async def start(ctx: typer.Context, names: Names) -> Result:
 
     Example:  sixfold volume start all
     """
-    return await _control_nodes(base.settings(ctx).data_dir, "start", names)
+    return await _control_nodes(base.get_settings(ctx).data_dir, "start", names)
 
 
 async def _control_nodes(data_dir: Path, action: control.Action, names: list[str]) -> Result:

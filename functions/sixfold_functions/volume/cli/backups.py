@@ -43,7 +43,7 @@ New = Annotated[str, typer.Argument(help="Name of the new volume.", metavar="NEW
 
 def resolve_url(ctx: typer.Context, option: str | None) -> str:
     """Returns the backup URL that the user has given, or else the one to which the system backs up."""
-    return option or settings.backup_urls(base.settings(ctx).data_dir)[-1]
+    return option or settings.list_backup_urls(base.get_settings(ctx).data_dir)[-1]
 
 
 class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,7 +101,7 @@ def _summarize_backup(backup: archive.Archive, now_ms: int) -> BackupSummary:
     levels = [backup_object.level for backup_object in backup.backup_objects]
     return BackupSummary(
         volume=backup.volume,
-        earliest=clock.format_ms(restore.earliest_ms(backup)),
+        earliest=clock.format_ms(restore.find_earliest_ms(backup)),
         latest=clock.format_ms(backup.latest_ms),
         latest_ms=backup.latest_ms,
         behind_s=max(now_ms - backup.latest_ms, 0) / 1000,

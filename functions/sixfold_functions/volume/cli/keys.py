@@ -101,7 +101,7 @@ async def _request_keys(
     wait: bool,
 ) -> list[NodeKeys]:
     bus = process.require_bus()
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     client = NodeClient(bus, registry=process.registry, clock=process.clock, volume=volume)
     members = (await discovery.load(bus, process.registry, volume))[0].membership
     client.set_membership(members)
@@ -129,12 +129,12 @@ async def _wait_for_reencryption(process: Process, client: NodeClient, reports: 
 
     Returns their states.
     """
-    total = _remaining_bytes(reports)
+    total = _count_remaining_bytes(reports)
     with Wait("re-encrypting") as wait:
         while any(map(_is_reencrypting, reports)):
             await process.clock.sleep(POLL_INTERVAL_S)
             reports = [report if report.error else await _request_node_keys(client, report.node) for report in reports]
-            wait.count(max(total - _remaining_bytes(reports), 0), total, "bytes")
+            wait.count(max(total - _count_remaining_bytes(reports), 0), total, "bytes")
     return reports
 
 
@@ -142,7 +142,7 @@ def _is_reencrypting(report: NodeKeys) -> bool:
     return not report.error and report.state is not None and report.state.left_files > 0 and not report.state.problem
 
 
-def _remaining_bytes(reports: Sequence[NodeKeys]) -> int:
+def _count_remaining_bytes(reports: Sequence[NodeKeys]) -> int:
     return sum(report.state.left_bytes for report in reports if report.state is not None)
 
 

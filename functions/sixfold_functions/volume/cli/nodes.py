@@ -47,7 +47,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, timeout_s: float) -> Replacement:
-    """Asks the volume's writer to replace the node `node` or, with `undo`, to cancel its replacement.
+    """Asks the volume's writer to replace `node` or, with `undo`, to cancel its replacement.
 
     Raises UsageError for an unknown node, QuorumLostError if the volume accepts no writes, and the errors of
     `VolumeClient.replace`.
@@ -188,10 +188,10 @@ async def scrub(
     results = [build_scrub_result(node, reports.get(node), volume) for node in nodes]
     failures = [result for result in results if result.state in ("damaged", "no response")]
     message = "; ".join(f"node {result.node}: {result.error or result.state}" for result in failures)
-    return Result(results, _table(results), error=ScrubFailedError(message) if failures else None)
+    return Result(results, _build_table(results), error=ScrubFailedError(message) if failures else None)
 
 
-def _table(results: list[ScrubResult]) -> Table:
+def _build_table(results: list[ScrubResult]) -> Table:
     table = Table(box=None)
     for name in ("Node", "State", "Read", "Damaged", "Repaired"):
         table.add_column(name)
@@ -203,7 +203,7 @@ def _table(results: list[ScrubResult]) -> Table:
 
 async def _load_membership(process: Process, volume: str) -> Membership:
     bus = process.require_bus()
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     return (await discovery.load(bus, process.registry, volume))[0].membership
 
 

@@ -118,11 +118,14 @@ def delete(
 
 
 async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
-    specs = topics.specs(volume)
+    specs = topics.build_specs(volume)
     async with base.process(ctx) as process:
         bus, data_dir = process.require_bus(), process.data_dir
         existing = await bus.topics()
-        if not any(spec.name in existing for spec in specs) and not disk.node_directory(data_dir, volume, "").exists():
+        if (
+            not any(spec.name in existing for spec in specs)
+            and not disk.get_node_directory(data_dir, volume, "").exists()
+        ):
             raise errors.UsageError(f"there is no volume {volume}; check its name, --data-dir and --bus")
         if placement.belongs_to_system(volume) and system_file.read_if_running(data_dir):
             raise errors.UsageError(f"the running system uses volume {volume}; stop it first: sixfold down")
@@ -181,11 +184,11 @@ async def _create_from_options(
 
 
 def _format_created(created: CreatedVolume) -> str:
-    where = "" if created.directories else " Each node creates its log when it starts."
+    hint = "" if created.directories else " Each node creates its log when it starts."
     first = "LSN 1" if created.first_lsn == 1 else f"a snapshot and LSN {created.first_lsn:,}"
     return (
         f"volume {created.volume} begins with {created.source} as of {created.at}, {first} to {created.last_lsn:,}, in "
-        f"{created.seconds:.1f} s.{where} Run it with: sixfold volume serve {created.volume}"
+        f"{created.seconds:.1f} s.{hint} Run it with: sixfold volume serve {created.volume}"
     )
 
 
@@ -235,10 +238,10 @@ def serve(ctx: typer.Context, new: backups.New, as_json: output.JsonOption = Fal
 
 
 async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
-    settings = base.settings(ctx)
+    settings = base.get_settings(ctx)
     if volume == placement.DEFAULT_VOLUME:
         raise errors.UsageError("the default volume runs with the whole system: sixfold up")
-    topics.specs(volume)
+    topics.build_specs(volume)
     settings.data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     stopping = asyncio.Event()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
@@ -259,13 +262,13 @@ async def _serve(ctx: typer.Context, volume: str, *, as_json: bool) -> None:
         if ended is not None:
             raise errors.SixfoldError(
                 f"volume {volume}: its process {ended} stopped unexpectedly; last output: "
-                f"{_last_line(cluster.read_log(ended))}"
+                f"{_read_last_line(cluster.read_log(ended))}"
             )
 
 
 async def _has_started(bus: Bus, volume: str) -> bool:
     """Whether `volume` is not new: it was restored from a backup, or a writer has run on it before."""
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     return (await bus.offsets(TopicPartition(placement.topics(volume).redo, 0))).end > 0
 
 
@@ -291,6 +294,6 @@ async def _wait_for_first_exit(cluster: LocalCluster, stopping: asyncio.Event) -
     return None if stopping.is_set() else next((name for task, name in waiting.items() if task in done), None)
 
 
-def _last_line(log: str) -> str:
+def _read_last_line(log: str) -> str:
     lines = [line for line in log.splitlines() if line.strip()]
     return lines[-1] if lines else "nothing"

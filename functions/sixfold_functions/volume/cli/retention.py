@@ -93,7 +93,7 @@ async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | Non
         if limits is not None:
             await set_rule(bus, volume, *limits, clock=process.clock)
             return Rule(volume=volume, age_ms=limits[0], bytes=limits[1])
-        await bus.create_topics(topics.specs(volume))
+        await bus.create_topics(topics.build_specs(volume))
         stored_rule = await retention.read_rule(bus, registry, volume)
     return Rule(
         volume=volume, age_ms=stored_rule.age_ms if stored_rule else 0, bytes=stored_rule.bytes if stored_rule else 0
@@ -102,7 +102,7 @@ async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | Non
 
 async def set_rule(bus: Bus, volume: str, age_ms: int, bytes_max: int, *, clock: clocks.Clock) -> None:
     """Sets a volume's retention: the maximum age and total size of its records. 0 means no limit. Raises UsageError."""
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     event = VolumeRetentionSet(volume=volume, age_ms=age_ms, bytes=bytes_max)
     record = publisher.create_record(
         event, source="/volumes/retain", clock=clock, partition=0, topic=placement.topics(volume).retention
@@ -163,7 +163,7 @@ async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry
 
     Raises UsageError, NotTrimmedError or NodeUnavailableError.
     """
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     client = NodeClient(bus, registry=registry, clock=clock, volume=volume)
     async with client:
         client.set_membership((await discovery.load(bus, registry, volume))[0].membership)

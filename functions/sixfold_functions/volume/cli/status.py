@@ -147,8 +147,8 @@ def _render_replacement(state: VolumeState) -> list[Text]:
 def _render_replica(replica: ReplicaState) -> Text:
     lag = "lag not measured yet" if replica.lag_ms is None else f"lag {replica.lag_ms:.1f} ms"
     behind = f"{replica.lag} records behind" if replica.lag else "level"
-    where = f" in zone {replica.zone}" if replica.zone else ""
-    text = f"replica {replica.replica}{where}: at LSN {replica.applied_lsn}, {behind}, {lag}, reads from {replica.node}"
+    zone_clause = f" in zone {replica.zone}" if replica.zone else ""
+    text = f"replica {replica.replica}{zone_clause}: at LSN {replica.applied_lsn}, {behind}, {lag}, reads from {replica.node}"
     return Text.assemble(("◇  ", "bold magenta"), text)
 
 

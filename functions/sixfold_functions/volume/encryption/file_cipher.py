@@ -85,7 +85,7 @@ def seal_file_key(data_key: DataKey, name: str, entropy: Entropy) -> tuple[Envel
     Returns the new key, encrypted with `data_key`, and a cipher that uses the new key.
     """
     file_key, iv = entropy(KEY_BYTES), entropy(IV_BYTES)
-    wrapped = AESGCM(data_key.plaintext).encrypt(iv, file_key, _file_key_associated_data(data_key.kms_key, name))
+    wrapped = AESGCM(data_key.plaintext).encrypt(iv, file_key, _build_file_key_associated_data(data_key.kms_key, name))
     envelope = Envelope(kms_key=data_key.kms_key, data_key=data_key.blob, iv=iv, file_key=wrapped)
     return envelope, FileCipher(file_key, name, entropy)
 
@@ -97,14 +97,14 @@ def open_file_key(data_key: DataKey, envelope: Envelope, name: str, entropy: Ent
     """
     try:
         file_key = AESGCM(data_key.plaintext).decrypt(
-            envelope.iv, envelope.file_key, _file_key_associated_data(envelope.kms_key, name)
+            envelope.iv, envelope.file_key, _build_file_key_associated_data(envelope.kms_key, name)
         )
     except (InvalidTag, ValueError):
         return None
     return FileCipher(file_key, name, entropy)
 
 
-def _file_key_associated_data(kms_key: str, name: str) -> bytes:
+def _build_file_key_associated_data(kms_key: str, name: str) -> bytes:
     return _FILE_KEY + len(kms_key.encode()).to_bytes(4, "big") + kms_key.encode() + name.encode()
 
 
@@ -132,8 +132,12 @@ class FileCipher:
             self._salt, self._count = self._entropy(SALT_BYTES), 0
         counter = _COUNTER.pack(self._count)
         self._count += 1
-        associated_data = self._associated_data(purpose, position, number, size)
-        return self._salt + counter + self._session(self._salt).encrypt(_nonce(counter), plaintext, associated_data)
+        associated_data = self._build_associated_data(purpose, position, number, size)
+        return (
+            self._salt
+            + counter
+            + self._get_session(self._salt).encrypt(_build_nonce(counter), plaintext, associated_data)
+        )
 
     def open(self, purpose: bytes, position: int, number: int, size: int, sealed: bytes) -> bytes | None:
         """Decrypts `sealed`, a part of the file that the method `seal` encrypted.
@@ -144,16 +148,18 @@ class FileCipher:
         if len(sealed) < OVERHEAD_BYTES:
             return None
         salt, counter = sealed[:SALT_BYTES], sealed[SALT_BYTES : SALT_BYTES + _COUNTER.size]
-        associated_data = self._associated_data(purpose, position, number, size)
+        associated_data = self._build_associated_data(purpose, position, number, size)
         try:
-            return self._session(salt).decrypt(_nonce(counter), sealed[SALT_BYTES + _COUNTER.size :], associated_data)
+            return self._get_session(salt).decrypt(
+                _build_nonce(counter), sealed[SALT_BYTES + _COUNTER.size :], associated_data
+            )
         except InvalidTag:
             return None
 
-    def _associated_data(self, purpose: bytes, position: int, number: int, size: int) -> bytes:
+    def _build_associated_data(self, purpose: bytes, position: int, number: int, size: int) -> bytes:
         return purpose + _ASSOCIATED_DATA.pack(len(self._name), position, number) + size.to_bytes(8, "big") + self._name
 
-    def _session(self, salt: bytes) -> AESGCM:
+    def _get_session(self, salt: bytes) -> AESGCM:
         session = self._sessions.pop(salt, None)
         if session is None:
             session = AESGCM(hmac.digest(self._file_key, _SESSION + salt, "sha256"))
@@ -163,5 +169,5 @@ class FileCipher:
         return session
 
 
-def _nonce(counter: bytes) -> bytes:
+def _build_nonce(counter: bytes) -> bytes:
     return counter.rjust(IV_BYTES, b"\0")

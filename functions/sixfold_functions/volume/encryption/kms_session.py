@@ -16,7 +16,7 @@ from sixfold.bus.base import BusError
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
-from sixfold_functions.iam.client import Credentials, StsError, assume_role, operator_credentials
+from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
 from sixfold_functions.kms import client as kms
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, KeyServiceUnavailableError
 from sixfold_functions.volume.encryption.settings import KeySettings
@@ -82,7 +82,7 @@ async def _create_session(process: Process, settings: KeySettings, label: str) -
             token = _read_token(settings, label)
             return await assume_role(http, role=settings.role, token=token, duration_s=SESSION_S)
         http.auth = OperatorSignature(process.data_dir, process.clock)
-        return await operator_credentials(http)
+        return await fetch_operator_credentials(http)
 
 
 def _read_token(settings: KeySettings, label: str) -> str:

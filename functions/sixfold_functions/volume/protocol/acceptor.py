@@ -85,7 +85,7 @@ class Acceptor(Generic[P]):
     """State machine of one storage node.
 
     The method `apply` applies an event from the writer, and returns whether the event must be stored on disk. The
-    method `acknowledgement` returns the message that the node must send to the writer.
+    method `build_acknowledgement` returns the message that the node must send to the writer.
     """
 
     def __init__(self, volume: str, node: str) -> None:
@@ -319,20 +319,20 @@ class Acceptor(Generic[P]):
         """
         return self._epoch_start_lsn is not None or self.log_epoch == self.epoch
 
-    def first_gap(self) -> tuple[int, int]:
+    def find_first_gap(self) -> tuple[int, int]:
         """First and last LSN of the first gap in the node's log; (0, 0) if there is none.
 
         Also (0, 0) during a recovery, which will decide which records belong there.
         """
-        return self.prefix.first_gap(self._epoch_start_lsn or 0) if self.knows_epoch_start else (0, 0)
+        return self.prefix.find_first_gap(self._epoch_start_lsn or 0) if self.knows_epoch_start else (0, 0)
 
-    def acknowledgement(self) -> VolumeNodeAcknowledged:
+    def build_acknowledgement(self) -> VolumeNodeAcknowledged:
         """Creates the message that tells the writer which records this node has.
 
         Send it only after all events that the node has accepted are synced to disk.
         """
         self._ack_sequence += 1
-        missing_first, missing_last = self.first_gap()
+        missing_first, missing_last = self.find_first_gap()
         end = self.prefix.end
         return VolumeNodeAcknowledged(
             volume=self.volume,
@@ -357,7 +357,7 @@ class Acceptor(Generic[P]):
             membership_committed=self.membership.is_committed,
         )
 
-    def readable_lsn(self, epoch: int, durable_lsn: int) -> int:
+    def compute_readable_lsn(self, epoch: int, durable_lsn: int) -> int:
         """Returns the highest LSN that this node may give to a reader.
 
         The reader knows that all records up to `durable_lsn` are durable in `epoch`.

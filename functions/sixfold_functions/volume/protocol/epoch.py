@@ -18,19 +18,19 @@ def make_epoch(counter: int, tag: int) -> int:
     return counter << TAG_BITS | tag
 
 
-def next_epoch(epoch: int, tag: int) -> int:
+def compute_next_epoch(epoch: int, tag: int) -> int:
     """Returns the epoch that follows `epoch`, for a new writer.
 
     An epoch consists of a counter, which grows by one, and `tag`, a random number that the new writer has chosen.
     """
-    return make_epoch(counter(epoch) + 1, tag)
+    return make_epoch(get_counter(epoch) + 1, tag)
 
 
-def counter(epoch: int) -> int:
+def get_counter(epoch: int) -> int:
     """Counter of an epoch, as shown to users: 1 for the first writer."""
     return epoch >> TAG_BITS
 
 
 def format_epoch(epoch: int) -> str:
     """Formats an epoch as its counter, a dot and its random tag in hex: `7.00c0ffee`. Epoch 0 is `none`."""
-    return f"{counter(epoch)}.{epoch & (1 << TAG_BITS) - 1:08x}" if epoch else "none"
+    return f"{get_counter(epoch)}.{epoch & (1 << TAG_BITS) - 1:08x}" if epoch else "none"

@@ -72,7 +72,7 @@ class LogSummary(NamedTuple):
         """Whether the node has a known gap in its log, or does not know at which LSN its epoch started."""
         return self.missing_last_lsn > 0 or not self.knows_epoch_start
 
-    def progress(self) -> tuple[int, bool, int]:
+    def get_progress(self) -> tuple[int, bool, int]:
         """Returns a value to compare with an earlier one: it changes when the node gets records or enters an epoch."""
         return self.epoch, self.knows_epoch_start, self.reached_lsn
 
@@ -92,11 +92,11 @@ def summarize(acceptor: Acceptor[Any], position: int) -> LogSummary:
     `position` is the offset up to which the node has read its partition of the bus.
     """
     return LogSummary(
-        position, acceptor.epoch, acceptor.knows_epoch_start, acceptor.prefix.chained_lsn, acceptor.first_gap()[1]
+        position, acceptor.epoch, acceptor.knows_epoch_start, acceptor.prefix.chained_lsn, acceptor.find_first_gap()[1]
     )
 
 
-def epoch_start_event(reply: VolumeReadReplied) -> VolumeLogTruncated | None:
+def build_epoch_start_event(reply: VolumeReadReplied) -> VolumeLogTruncated | None:
     """Builds the event that says at which LSN another storage node's epoch started. `reply` is a reply from that node.
 
     Returns None if the reply does not have this LSN.
@@ -121,7 +121,9 @@ def is_trusted_peer(peer: VolumeNodeAcknowledged, summary: LogSummary) -> bool:
     return peer.log_epoch == peer.epoch >= summary.epoch
 
 
-def events_from_reply(reply: VolumeReadReplied, batches: Iterable[VolumeRedoBatch], summary: LogSummary) -> list[Redo]:
+def convert_reply_to_events(
+    reply: VolumeReadReplied, batches: Iterable[VolumeRedoBatch], summary: LogSummary
+) -> list[Redo]:
     """Converts another node's reply to events that this node can apply as if the writer had sent them.
 
     `summary` is this node's state. Returns no events if the other node is in an older epoch, or lacks records from
@@ -132,7 +134,7 @@ def events_from_reply(reply: VolumeReadReplied, batches: Iterable[VolumeRedoBatc
         return []
     events: list[Redo] = []
     if peer.epoch > summary.epoch or not summary.knows_epoch_start:
-        epoch_start = epoch_start_event(reply)
+        epoch_start = build_epoch_start_event(reply)
         if epoch_start is None:
             return []
         events += [VolumeEpochStarted(volume=reply.volume, epoch=peer.epoch, writer=peer.writer), epoch_start]
@@ -190,7 +192,7 @@ class GossipPlan:
         """Whether this node (`summary`) has no gap, and has finished asking other nodes for newer records."""
         return not (summary.has_gap or self._has_checks_left())
 
-    def due(self, summary: LogSummary, now: float) -> PeerRequest | None:
+    def poll_request(self, summary: LogSummary, now: float) -> PeerRequest | None:
         """Returns the next request that this storage node should send to another node; None if none is due.
 
         `summary` is a summary of this node's own log. Call this method regularly and after each reply.
@@ -213,7 +215,7 @@ class GossipPlan:
                 {},
             )
             self._rng.shuffle(self._round)
-        self._outstanding = self._next_request(summary, now)
+        self._outstanding = self._choose_next_request(summary, now)
         return self._outstanding
 
     def _has_checks_left(self) -> bool:
@@ -225,7 +227,7 @@ class GossipPlan:
         `summary` is the current state of the log.
         """
         last = self._last
-        if last is None or summary.progress() != last.progress() or (summary.has_gap and not last.has_gap):
+        if last is None or summary.get_progress() != last.get_progress() or (summary.has_gap and not last.has_gap):
             return True
         return checking and not summary.has_gap and summary.position != last.position
 
@@ -243,7 +245,7 @@ class GossipPlan:
     def _pause(self, now: float, wait_s: float) -> None:
         self._round, self._since, self._wait_s = None, now, wait_s
 
-    def _next_request(self, summary: LogSummary, now: float) -> PeerRequest | None:
+    def _choose_next_request(self, summary: LogSummary, now: float) -> PeerRequest | None:
         for peer, status in sorted(self._peer_statuses.items(), key=lambda peer_status: -peer_status[1].complete_lsn):
             if self.can_serve(status, summary):
                 last_lsn = min(status.complete_lsn, summary.missing_last_lsn or status.complete_lsn)
@@ -269,13 +271,13 @@ class GossipPlan:
         )
 
     def on_reply(self, request: PeerRequest, status: VolumeNodeAcknowledged | None, summary: LogSummary) -> None:
-        """Handles a peer's reply to the request `request`. `status` is the peer's status, or None after a timeout.
+        """Handles a peer's reply to `request`. `status` is the peer's status, or None after a timeout.
 
         `summary` is this storage node's state after the reply was applied.
         """
         self._outstanding = None
         before, self._last = self._last, summary
-        progress = before is None or summary.progress() != before.progress()
+        progress = before is None or summary.get_progress() != before.get_progress()
         if status is None or (request.records and not progress):
             self._peer_statuses.pop(request.peer, None)
             return
@@ -306,10 +308,10 @@ def find_reset_sources(summary: LogSummary, replies: Iterable[VolumeReadReplied]
     candidates = [reply for reply in candidates if reply.status.commit_lsn > summary.reached_lsn]
     if any(reply.compacted_lsn <= summary.reached_lsn for reply in candidates):
         return []
-    return [reply.node for reply in sorted(candidates, key=_preference)]
+    return [reply.node for reply in sorted(candidates, key=_rank_reply)]
 
 
-def _preference(reply: VolumeReadReplied) -> tuple[int, int, str]:
+def _rank_reply(reply: VolumeReadReplied) -> tuple[int, int, str]:
     return reply.compacted_lsn, -reply.status.commit_lsn, reply.node
 
 
@@ -329,7 +331,7 @@ def get_log_floor(reply: VolumeReadReplied) -> LogEnd | None:
     )
 
 
-def epoch_change_events(reply: VolumeReadReplied, summary: LogSummary) -> list[Redo] | None:
+def build_epoch_change_events(reply: VolumeReadReplied, summary: LogSummary) -> list[Redo] | None:
     """Returns the events that move this node into the epoch of the other node, which sent `reply`.
 
     `summary` is this node's state. Apply the events before this node starts a new log at the other node's position.
@@ -339,7 +341,7 @@ def epoch_change_events(reply: VolumeReadReplied, summary: LogSummary) -> list[R
     """
     if reply.status.epoch < summary.epoch or (reply.status.epoch == summary.epoch and summary.knows_epoch_start):
         return []
-    return events_from_reply(reply, [], summary) or None
+    return convert_reply_to_events(reply, [], summary) or None
 
 
 def build_durable_marker(volume: str, end: LogEnd, epoch: int) -> VolumeRedoBatch:

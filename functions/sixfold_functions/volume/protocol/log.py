@@ -131,7 +131,7 @@ class ContiguousLog(Generic[P]):
         """The last LSN before the first gap, counting the log and the received batches that wait to be appended."""
         return self._staged[-1].last_lsn if self._staged else self._branch_lsn
 
-    def _chained_epoch(self) -> int:
+    def _get_chained_epoch(self) -> int:
         """Returns the epoch in which the last record before the log's first gap was originally written."""
         if self._staged:
             return self._staged[-1].origin_epoch
@@ -161,13 +161,13 @@ class ContiguousLog(Generic[P]):
 
     def _follow(self, entry: LogEntry[P] | None) -> None:
         """Queues the batch `entry` for the log, and also batches that arrived early and continue it without a gap."""
-        while entry is not None and entry.backlink_epoch == self._chained_epoch():
+        while entry is not None and entry.backlink_epoch == self._get_chained_epoch():
             self._staged.append(entry)
             entry = self._islands.pop(entry.last_lsn + 1, None)
         # A batch with another backlink epoch continues a different history. It is dropped, and the gap is repaired
         # again.
 
-    def _chain(self) -> None:
+    def _extend_chain(self) -> None:
         self._follow(self._islands.pop(self.chained_lsn + 1, None))
 
     def connect(self) -> None:
@@ -236,7 +236,7 @@ class ContiguousLog(Generic[P]):
         """Removes each batch with a record above `last_lsn` from the log. Batches that wait to be added are kept."""
         self._unstage()
         self._drop_above(last_lsn)
-        self._chain()
+        self._extend_chain()
 
     def branch(self, last_lsn: int) -> None:
         """Moves the point at which new batches continue the log back to `last_lsn`.
@@ -246,7 +246,7 @@ class ContiguousLog(Generic[P]):
         self._unstage()
         self._base = last_lsn
         self._islands = {first: entry for first, entry in self._islands.items() if first > last_lsn}
-        self._chain()
+        self._extend_chain()
 
     def _unstage(self) -> None:
         self._islands.update((entry.first_lsn, entry) for entry in self._staged)
@@ -271,7 +271,7 @@ class ContiguousLog(Generic[P]):
         if self._base is not None and self._base < last_lsn:
             self.branch(last_lsn)
 
-    def first_gap(self, known_lsn: int) -> tuple[int, int]:
+    def find_first_gap(self, known_lsn: int) -> tuple[int, int]:
         """Returns the first and last LSN of the first range of records that this node lacks; (0, 0) if it lacks none.
 
         `known_lsn` is the highest LSN that the caller knows to exist.

@@ -98,7 +98,7 @@ class Membership:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def start_replacement(self, node: str, reserved: Iterable[placement.NodePlacement] = ()) -> Membership:
-        """Returns the membership that starts the replacement of the node `node` by a new node in the same zone.
+        """Returns the membership that starts the replacement of `node` by a new node in the same zone.
 
         `reserved` lists nodes that other writers may have added. The new node gets none of their names or partitions.
         Raises MembershipError.
@@ -116,7 +116,7 @@ class Membership:
             problem = "is no longer a member" if node_placement is not None else "is not a node of this volume"
             raise MembershipError(f"{node} {problem}; expected one of {', '.join(old_set)}")
         placements = tuple(dict.fromkeys((*self.placements, *reserved)))
-        added = placement.next_placement(node_placement.zone, placements)
+        added = placement.choose_next_placement(node_placement.zone, placements)
         new_set = tuple(added.node if member == node else member for member in old_set)
         return dataclasses.replace(
             self,

@@ -103,7 +103,7 @@ def describe(nodes: Iterable[str], placements: Placements = INITIAL_PLACEMENTS) 
     )
 
 
-def next_placement(zone: str, placements: Placements) -> NodePlacement:
+def choose_next_placement(zone: str, placements: Placements) -> NodePlacement:
     """Returns the name, zone and partition for a new storage node in `zone`.
 
     `placements` lists the known nodes. The new name and partition differ from all of theirs.

@@ -39,7 +39,7 @@ class Quorum:
         """Whether every recovery sees all durable writes, and two writers can never both write."""
         return self.write + self.read > self.nodes and 2 * self.write > self.nodes
 
-    def durable_lsn(self, lsns: Iterable[int]) -> int:
+    def compute_durable_lsn(self, lsns: Iterable[int]) -> int:
         """Returns the highest LSN that a write quorum (by default four nodes) has. `lsns` has one LSN per node.
 
         Returns 0 if there are fewer LSNs than the quorum needs.
@@ -47,18 +47,18 @@ class Quorum:
         ranked = sorted(lsns, reverse=True)
         return ranked[self.write - 1] if len(ranked) >= self.write else 0
 
-    def joint_durable_lsn(self, lsns: Mapping[str, int], sets: NodeSets) -> int:
+    def compute_joint_durable_lsn(self, lsns: Mapping[str, int], sets: NodeSets) -> int:
         """Returns the highest LSN that a write quorum holds in each of the node sets `sets`.
 
         `lsns` maps the name of a node to its last LSN. There are two sets while a node is being replaced.
         """
-        return min(self.durable_lsn(lsns[node] for node in members if node in lsns) for members in sets)
+        return min(self.compute_durable_lsn(lsns[node] for node in members if node in lsns) for members in sets)
 
     def is_write_quorum(self, nodes: Collection[str], sets: NodeSets) -> bool:
-        """Whether the nodes `nodes` are enough for a write: a write quorum in each of the node sets `sets`."""
+        """Whether `nodes` are enough for a write: a write quorum in each of the node sets `sets`."""
         return all(sum(node in nodes for node in members) >= self.write for members in sets)
 
-    def missing_count(self, nodes: Collection[str], sets: NodeSets) -> int:
+    def count_missing(self, nodes: Collection[str], sets: NodeSets) -> int:
         """Returns how many more storage nodes are needed for a write quorum, in addition to those in `nodes`.
 
         `sets` lists sets of nodes, each of which needs its own quorum. The result is the highest number that any set
@@ -67,10 +67,10 @@ class Quorum:
         return max(self.write - sum(node in nodes for node in members) for members in sets)
 
     def is_read_quorum(self, nodes: Collection[str], sets: NodeSets) -> bool:
-        """Whether the nodes `nodes` are enough for a recovery: a read quorum in each of the node sets `sets`."""
+        """Whether `nodes` are enough for a recovery: a read quorum in each of the node sets `sets`."""
         return all(sum(node in nodes for node in members) >= self.read for members in sets)
 
-    def availability(self, responding: Collection[str], sets: NodeSets = (placement.NODES,)) -> Availability:
+    def compute_availability(self, responding: Collection[str], sets: NodeSets = (placement.NODES,)) -> Availability:
         """Returns which operations (write, read, recovery) are possible if only the nodes `responding` are available."""
         if self.is_write_quorum(responding, sets):
             return Availability.WRITE

@@ -26,13 +26,13 @@ def is_newer(ack: VolumeNodeAcknowledged, membership: Membership) -> bool:
     return (ack.membership_epoch, ack.membership_version, ack.membership_committed) > membership.key
 
 
-def nodes_to_notify(membership: Membership) -> list[str]:
+def list_nodes_to_notify(membership: Membership) -> list[str]:
     """Nodes to inform of a new membership: the members, and removed nodes, which must stop."""
     members = membership.members
     return [node for node, _, _ in membership.placements if node in members or membership.is_removed(node)]
 
 
-def next_membership(tracker: QuorumTracker) -> Membership | None:
+def plan_next_membership(tracker: QuorumTracker) -> Membership | None:
     """Returns the next step of a membership change, which the writer must publish; None if no step is due.
 
     There are two such steps. When a write quorum has stored a new membership, it is marked as committed.
@@ -40,13 +40,13 @@ def next_membership(tracker: QuorumTracker) -> Membership | None:
     """
     membership = tracker.membership
     if not membership.is_committed:
-        stored = [node for node, ack in tracker.voting_acks().items() if has_membership(ack, membership)]
+        stored = [node for node, ack in tracker.get_voting_acks().items() if has_membership(ack, membership)]
         return membership.commit() if tracker.has_caught_up_quorum(stored) else None
-    if membership.change is not None and membership.change[1] in tracker.voting_acks():
+    if membership.change is not None and membership.change[1] in tracker.get_voting_acks():
         # The new node was admitted, so it held all records that existed at that time.
         return (
             membership.finish_replacement()
-            if tracker.has_caught_up_quorum(tracker.voting_acks(), membership.sets[1:])
+            if tracker.has_caught_up_quorum(tracker.get_voting_acks(), membership.sets[1:])
             else None
         )
     return None
@@ -84,7 +84,7 @@ class MembershipNotifier:
         """Stores the latest acknowledgement of a node that is not a member of the volume, or was just removed."""
         self._non_member_acks[ack.node] = ack
 
-    def due(self, tracker: QuorumTracker, now: float) -> list[str]:
+    def poll_due_nodes(self, tracker: QuorumTracker, now: float) -> list[str]:
         """Returns the storage nodes to which the volume's current list of members must be sent now."""
         membership, epoch = tracker.membership, tracker.epoch
         due = [

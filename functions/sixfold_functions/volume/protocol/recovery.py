@@ -24,7 +24,7 @@ from dataclasses import dataclass
 
 from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume.protocol import reconfiguration
-from sixfold_functions.volume.protocol.epoch import NONE, next_epoch
+from sixfold_functions.volume.protocol.epoch import NONE, compute_next_epoch
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 from sixfold_functions.volume.protocol.quorum import FOUR_OF_SIX, NodeSets, Quorum
 
@@ -118,7 +118,7 @@ class Recovery:
     def start(self, newest_known: int = 0) -> int:
         """Starts or restarts the recovery. Returns the new epoch."""
         self.newest_seen = max(self.newest_seen, newest_known, self.epoch)
-        self.epoch = next_epoch(self.newest_seen, self.tag)
+        self.epoch = compute_next_epoch(self.newest_seen, self.tag)
         self.reports, self.epoch_start, self._grace_until = {}, None, None
         self._transition(RecoveryEvent.STARTED)
         return self.epoch
@@ -150,7 +150,7 @@ class Recovery:
     def _check_read_quorum(self, now: float) -> None:
         if (
             self.state is RecoveryState.BUMPING
-            and not self.nodes_with_newer_membership()
+            and not self.list_nodes_with_newer_membership()
             and self._quorum.is_read_quorum(self.reports, self._sets)
         ):
             self._transition(RecoveryEvent.READ_QUORUM)
@@ -160,7 +160,7 @@ class Recovery:
     def _sets(self) -> NodeSets:
         return self.membership.quorum_sets
 
-    def nodes_with_newer_membership(self) -> list[str]:
+    def list_nodes_with_newer_membership(self) -> list[str]:
         """Returns the storage nodes that report a newer membership (list of the volume's nodes) than this writer knows.
 
         The caller must read that membership from one of these nodes.
@@ -188,14 +188,14 @@ class Recovery:
         """
         if self.state is not RecoveryState.COLLECTING_STATUS or self._grace_until is None:
             return
-        if self.nodes_with_newer_membership():
+        if self.list_nodes_with_newer_membership():
             return  # a node that replied late reports a newer membership
         if len(self.reports) == len(self.membership.members) or now >= self._grace_until:
             source = max(self.reports.values(), key=lambda ack: (ack.log_epoch, ack.complete_lsn, ack.node))
             self.epoch_start = to_start_point(source)
             self._transition(RecoveryEvent.ALL_OR_GRACE_OVER)
 
-    def clock_ms(self) -> int:
+    def get_clock_ms(self) -> int:
         """Highest timestamp stored by the nodes that replied in this recovery.
 
         No durable record and no heartbeat of an earlier writer has a higher one.

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from sixfold_events.types.volume import (
     VolumeNodeAcknowledged,
 )
-from sixfold_functions.volume.protocol.tracker import NodeProgress, node_progress
+from sixfold_functions.volume.protocol.tracker import NodeProgress, classify_node_progress
 
 LARGE_GAP_RECORDS = 10_000
 """A node that lacks more records than this fetches them from its peers. If the writer sent them, they would pass the
@@ -104,7 +104,7 @@ class RepairPlan:
 
     @staticmethod
     def _get_need(ack: VolumeNodeAcknowledged, epoch: int) -> _Need | None:
-        progress = node_progress(ack, epoch)
+        progress = classify_node_progress(ack, epoch)
         first_missing_lsn = ack.missing_first_lsn if ack.missing_last_lsn else 0
         match progress:
             case NodeProgress.BEHIND:
@@ -115,7 +115,7 @@ class RepairPlan:
                 return _Need(progress, first_missing_lsn)
         return None
 
-    def due(
+    def poll_actions(
         self, acks: dict[str, VolumeNodeAcknowledged], now: float, busy: Collection[str] = ()
     ) -> list[RepairAction]:
         """Returns what the writer must send now to each node that is missing something.
@@ -151,7 +151,7 @@ class RepairPlan:
         return now - max(gap.tried_at, gap.since) >= wait_s
 
     def on_sent(self, node: str, last_lsn: int, now: float) -> None:
-        """Notes that the node `node` was sent its missing records up to `last_lsn`. It may still lack later ones."""
+        """Notes that `node` was sent its missing records up to `last_lsn`. It may still lack later ones."""
         if (gap := self._gaps.get(node)) is not None:
             gap.tried_at, gap.sent_lsn = now, max(gap.sent_lsn, last_lsn)
 
@@ -159,6 +159,6 @@ class RepairPlan:
         """Stops tracking the missing records of all storage nodes that are not in `nodes`."""
         self._gaps = {node: gap for node, gap in self._gaps.items() if node in nodes}
 
-    def nodes(self) -> list[str]:
+    def list_nodes(self) -> list[str]:
         """Names of the storage nodes that lack records, or that do not count for the quorum yet."""
         return sorted(self._gaps)

@@ -11,7 +11,7 @@ can remove those. When a newer epoch starts, all batches that are not covered ye
 have removed them. (The new epoch's truncation says which batches stay, but not that they are durable: the recovery may
 not complete.)
 
-Records that are missing below the durable LSN must be read from a storage node (`first_gap`, `on_reply`). Source:
+Records that are missing below the durable LSN must be read from a storage node (`find_first_gap`, `on_reply`). Source:
 Verbitski et al., "Amazon Aurora", SIGMOD 2017, section 4.2.4.
 """
 
@@ -67,7 +67,7 @@ class LagMeter:
         while self._waiting and self._waiting[0][0] <= lsn:
             self.last_ms = max(now_ms - self._waiting.popleft()[1], 0.0)
 
-    def behind_ms(self, now_ms: float) -> float | None:
+    def compute_lag_ms(self, now_ms: float) -> float | None:
         """Returns the age of the oldest durable record that the replica has not applied yet.
 
         If the replica has applied all of them, returns the last measured lag.
@@ -275,12 +275,12 @@ class Replica:
         points, self._points = self._points, []
         return points
 
-    def first_gap(self) -> tuple[int, int]:
+    def find_first_gap(self) -> tuple[int, int]:
         """First and last LSN of the first gap below the durable LSN; (0, 0) if there is none."""
         if self._end_lsn >= self.durable_lsn or self._end_lsn + 1 in self._buffered:
             return 0, 0
         return self._end_lsn + 1, min([self.durable_lsn, *(first - 1 for first in self._buffered)])
 
-    def buffered(self) -> tuple[int, int]:
+    def count_buffered(self) -> tuple[int, int]:
         """Number of records that the replica holds until they can be applied, and their bytes."""
         return self._buffered_records, self._buffered_bytes

@@ -28,7 +28,7 @@ class RetentionLimits(NamedTuple):
     """The user allowed to delete all records up to here."""
 
 
-def collectable_lsn(limits: RetentionLimits) -> int:
+def compute_collectable_lsn(limits: RetentionLimits) -> int:
     """Returns the LSN up to which a storage node may delete its records.
 
     A record may be deleted when it is durable (so no recovery needs it), the user has allowed its deletion, no reader
@@ -38,7 +38,7 @@ def collectable_lsn(limits: RetentionLimits) -> int:
     return min(limits)
 
 
-def highest_lsn(state: PrefixState[Any]) -> int:
+def get_highest_lsn(state: PrefixState[Any]) -> int:
     """Returns the highest LSN that a node had stored when it wrote the checkpoint `state`.
 
     Records after a gap in the node's log are included.
@@ -47,7 +47,7 @@ def highest_lsn(state: PrefixState[Any]) -> int:
     return max([state.floor.last_lsn, *waiting])
 
 
-def oldest_needed_segment(first: int, newest: int, lsn: int, highest: Callable[[int], int | None]) -> int:
+def find_oldest_needed_segment(first: int, newest: int, lsn: int, highest: Callable[[int], int | None]) -> int:
     """Returns the oldest log segment that must be kept if the records up to `lsn` may be deleted.
 
     The segments are numbered from `first` to `newest`. `highest(n)` returns the highest LSN in all segments before `n`,
@@ -93,7 +93,7 @@ class BackupPositions:
         """Notes that the user allowed to delete all records up to `lsn`. This cannot be taken back."""
         self.trimmed_lsn = max(self.trimmed_lsn, lsn)
 
-    def backup_lsn(self, low_water_lsn: int, now: float) -> tuple[int, list[str]]:
+    def update_backup_lsn(self, low_water_lsn: int, now: float) -> tuple[int, list[str]]:
         """Returns the highest LSN that all backups have stored, and the names of the backups that this call dropped.
 
         A backup is dropped if it has not reported its position for too long. The LSN is at most `low_water_lsn`, the
@@ -157,7 +157,7 @@ class ReadPoints:
         """Forgets the position of `reader`, so that data is no longer kept for it."""
         self._readers.pop(reader, None)
 
-    def low_water(self, durable_lsn: int, now: float) -> tuple[int, list[str]]:
+    def update_low_water(self, durable_lsn: int, now: float) -> tuple[int, list[str]]:
         """Returns (the LSN below which no reader needs records, the names of the readers that this call dropped).
 
         A reader is dropped if it has not reported its position for too long.
@@ -179,6 +179,6 @@ class ReadPoints:
         self.mark = max(self.mark, lowest)
         return self.mark, expired
 
-    def readers(self) -> dict[str, int]:
+    def get_reader_lsns(self) -> dict[str, int]:
         """The LSN at which each reader reads."""
         return {name: reader.lsn for name, reader in self._readers.items()}

@@ -33,7 +33,7 @@ class WriterLimits:
     window_bytes_max: int = 67_108_864
     """Payload bytes sent but not durable yet. They stay in memory so that they can be sent again."""
 
-    def rejection_reason(self, records: Sequence[bytes]) -> str:
+    def find_rejection_reason(self, records: Sequence[bytes]) -> str:
         """Why `records` cannot be appended; empty if they can."""
         if not records:
             return "an append needs at least one record"
@@ -135,14 +135,14 @@ class Sequencer(Generic[T]):
         """The lowest timestamp that a later batch can get, in Unix milliseconds."""
         return self._clock_ms
 
-    def next_timestamp(self, now_ms: int) -> int:
+    def issue_timestamp(self, now_ms: int) -> int:
         """Timestamp for records sent at `now_ms`. It never decreases, even if the clock is set back."""
         self._clock_ms = max(self._clock_ms, now_ms)
         return self._clock_ms
 
-    def heartbeat_timestamp(self, now_ms: int) -> int:
+    def issue_heartbeat_timestamp(self, now_ms: int) -> int:
         """Returns the timestamp for a heartbeat, and guarantees that all later records get a higher timestamp."""
-        stamp = self.next_timestamp(now_ms)
+        stamp = self.issue_timestamp(now_ms)
         self._clock_ms = stamp + 1
         return stamp
 
@@ -151,11 +151,11 @@ class Sequencer(Generic[T]):
         self._waiting.append(append)
         self._waiting_bytes += append.payload_bytes
 
-    def waiting(self) -> tuple[int, int]:
+    def count_waiting(self) -> tuple[int, int]:
         """Number of appends that do not have all of their LSNs yet, and the bytes of their records."""
         return len(self._waiting), self._waiting_bytes
 
-    def _half_backlog(self) -> int:
+    def _compute_half_backlog(self) -> int:
         """Returns half the number of appends that are not durable yet; 0 if that half is below the constant `HALF_MIN`.
 
         Under high load, the result is the size limit of a batch, so that two batches are being sent at the same time.
@@ -174,7 +174,7 @@ class Sequencer(Generic[T]):
         limits = self._limits
         appends_max = min(limits.batch_appends_max, limits.batch_records_max)
         full = self._waiting_bytes >= limits.batch_bytes_max or len(self._waiting) >= appends_max
-        half = self._half_backlog()
+        half = self._compute_half_backlog()
         return bool(self._window) and not full and not (half and len(self._waiting) >= half // 2)
 
     def next_batch(self, now_ms: int = 0) -> RedoBatch | None:
@@ -190,7 +190,7 @@ class Sequencer(Generic[T]):
         points: list[int] = []
         requests: list[tuple[AppendRequestRef, int, int]] = []
         first_lsn, records_max = self.last_lsn + 1, min(limits.batch_records_max, free_records)
-        count_max = min(records_max, limits.batch_appends_max, self._half_backlog() or records_max)
+        count_max = min(records_max, limits.batch_appends_max, self._compute_half_backlog() or records_max)
         size = self._take_single(payloads, requests, count_max)
         points.extend(range(first_lsn, first_lsn + len(payloads)))
         while self._waiting and len(points) < count_max:
@@ -215,7 +215,7 @@ class Sequencer(Generic[T]):
             points.append(append.last_lsn)
             if append.request:
                 requests.append((append.request, append.last_lsn, len(append.records)))
-        batch = RedoBatch(first_lsn, self._last_origin, payloads, points, requests, size, self.next_timestamp(now_ms))
+        batch = RedoBatch(first_lsn, self._last_origin, payloads, points, requests, size, self.issue_timestamp(now_ms))
         self.last_lsn, self._last_origin = batch.last_lsn, self._epoch
         self._window.append(batch)
         self._window_bytes += size
@@ -266,15 +266,15 @@ class Sequencer(Generic[T]):
         """Batches in memory that have records in `first_lsn` … `last_lsn`."""
         return [batch for batch in self._window if batch.last_lsn >= first_lsn and batch.first_lsn <= last_lsn]
 
-    def window_first_lsn(self) -> int:
+    def get_window_first_lsn(self) -> int:
         """First LSN of the batches that are sent but not durable yet; the next free LSN if there are none."""
         return self._window[0].first_lsn if self._window else self.last_lsn + 1
 
-    def awaited_lsn(self) -> int:
+    def get_awaited_lsn(self) -> int:
         """Last LSN of the oldest batch in flight; 0 if there is none."""
         return self._window[0].last_lsn if self._window else 0
 
-    def unfinished(self) -> list[Append[T]]:
+    def list_unfinished(self) -> list[Append[T]]:
         """All appends that are not durable yet, whether sent or still waiting, in order."""
         return [*self._sent, *self._waiting]
 

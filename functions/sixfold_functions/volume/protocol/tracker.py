@@ -30,7 +30,7 @@ class NodeProgress(enum.Enum):
     AHEAD = "in a newer epoch"
 
 
-def node_progress(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
+def classify_node_progress(ack: VolumeNodeAcknowledged | None, epoch: int) -> NodeProgress:
     """Compares the state of the node that sent `ack` with the writer's `epoch`.
 
     The node is in an older epoch, in a newer one, or in the same one. In the same epoch, it is either still catching up
@@ -85,14 +85,14 @@ class QuorumTracker:
         ahead = [ack for ack in self.acks.values() if ack.consistent_lsn > self.durable_lsn]
         if len(ahead) < self.quorum.write:
             return False  # saves the rest for five of six acknowledgements
-        lsns = {node: ack.consistent_lsn for node, ack in self.voting_acks().items()}
-        durable = self.quorum.joint_durable_lsn(lsns, self._sets)
+        lsns = {node: ack.consistent_lsn for node, ack in self.get_voting_acks().items()}
+        durable = self.quorum.compute_joint_durable_lsn(lsns, self._sets)
         if durable <= self.durable_lsn:
             return False
         self._before_lsn, self.durable_lsn = self.durable_lsn, durable
         return True
 
-    def voting_acks(self) -> dict[str, VolumeNodeAcknowledged]:
+    def get_voting_acks(self) -> dict[str, VolumeNodeAcknowledged]:
         """Returns the newest acknowledgement of each node that counts for the quorum.
 
         A node counts once it has caught up with the current epoch.
@@ -107,39 +107,39 @@ class QuorumTracker:
         `sets` lists the sets of nodes that must each have such a quorum. The default is the sets of the current
         membership.
         """
-        voting = self.voting_acks()
+        voting = self.get_voting_acks()
         caught_up = [node for node in nodes if node in voting and voting[node].consistent_lsn >= self.durable_lsn]
         return self.quorum.is_write_quorum(caught_up, self._sets if sets is None else sets)
 
-    def expected_acks(self, lsn: int) -> int:
+    def estimate_remaining_acks(self, lsn: int) -> int:
         """Estimates how many more acknowledgements will arrive until all records up to `lsn` are durable.
 
         The estimate is the number still missing for a write quorum, plus the late acknowledgements of the previous
         batch, which arrive first. Nodes that are more than one batch behind may be down, so they are not counted as
         late.
         """
-        voting = self.voting_acks()
+        voting = self.get_voting_acks()
         caught_up = [node for node, ack in voting.items() if ack.consistent_lsn >= lsn]
         late = sum(self._before_lsn <= ack.consistent_lsn < self.durable_lsn for ack in voting.values())
-        return self.quorum.missing_count(caught_up, self._sets) + late
+        return self.quorum.count_missing(caught_up, self._sets) + late
 
     def restore(self, acks: list[VolumeNodeAcknowledged], durable_lsn: int) -> None:
         """Restores acknowledgements and the durable LSN that the caller has stored."""
         self.acks = {ack.node: ack for ack in acks}
         self.durable_lsn = durable_lsn
 
-    def current_nodes(self) -> list[str]:
+    def list_current_nodes(self) -> list[str]:
         """Returns the storage nodes that have caught up with the current epoch. Only their acknowledgements count."""
-        return sorted(self.voting_acks())
+        return sorted(self.get_voting_acks())
 
-    def joining_nodes(self) -> list[str]:
+    def list_joining_nodes(self) -> list[str]:
         """Returns the storage nodes that do not count toward a quorum yet, because they are new or lost their log."""
         return sorted(node for node, ack in self.acks.items() if ack.joining)
 
     def is_established(self) -> bool:
         """Whether appends can start: a write quorum has all records that the writer took over from earlier epochs."""
-        return self.quorum.is_write_quorum(self.voting_acks(), self._sets)
+        return self.quorum.is_write_quorum(self.get_voting_acks(), self._sets)
 
-    def newest_ack(self) -> VolumeNodeAcknowledged | None:
+    def find_newest_ack(self) -> VolumeNodeAcknowledged | None:
         """Among the storage nodes' acknowledgements, the one with the highest epoch; None if there are none."""
         return max(self.acks.values(), key=lambda ack: ack.epoch, default=None)

@@ -67,7 +67,7 @@ class CatchUp:
 
     def check(self) -> None:
         """Starts to fetch records from the storage nodes if the replica is missing some."""
-        if self._replica.core.first_gap()[1]:
+        if self._replica.core.find_first_gap()[1]:
             self._has_gap.set()
 
     async def run(self) -> None:
@@ -75,12 +75,12 @@ class CatchUp:
         replica = self._replica
         while True:
             await self._has_gap.wait()
-            first_lsn, _ = replica.core.first_gap()
+            first_lsn, _ = replica.core.find_first_gap()
             await replica.clock.sleep(CATCH_UP_DELAY_S)
-            while replica.core.first_gap()[0] == first_lsn != 0:
+            while replica.core.find_first_gap()[0] == first_lsn != 0:
                 if not await self._fill():
                     await replica.clock.sleep(RETRY_S)
-                first_lsn, _ = replica.core.first_gap()
+                first_lsn, _ = replica.core.find_first_gap()
             self._has_gap.clear()
             self.check()
 
@@ -93,7 +93,7 @@ class CatchUp:
         compacted: CompactedError | None = None
         others = False
         for node in replica.nodes:
-            first_lsn, last_lsn = replica.core.first_gap()
+            first_lsn, last_lsn = replica.core.find_first_gap()
             if not last_lsn:
                 return True
             try:
@@ -117,11 +117,11 @@ class CatchUp:
                 continue
             replica.core.on_reply(reply.status, [batch for batch in batches if isinstance(batch, VolumeRedoBatch)])
             await replica.apply()
-            if replica.core.first_gap()[0] != first_lsn:
+            if replica.core.find_first_gap()[0] != first_lsn:
                 return True
             others = True
         if compacted is not None and not others:
-            raise RecordsDeletedError(replica.volume, replica.name, replica.core.first_gap()[0], compacted)
+            raise RecordsDeletedError(replica.volume, replica.name, replica.core.find_first_gap()[0], compacted)
         return False
 
 
@@ -142,10 +142,10 @@ class NodeSelector:
         """Sets the storage nodes to choose from. The node that the replica reads now stays first if it is a member."""
         self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
 
-        def order(node_placement: placement.NodePlacement) -> tuple[bool, bool, str]:
+        def rank(node_placement: placement.NodePlacement) -> tuple[bool, bool, str]:
             return node_placement.node != self.followed, node_placement.zone != self._zone, node_placement.node
 
-        self.nodes = [node_placement.node for node_placement in sorted(membership.member_placements, key=order)]
+        self.nodes = [node_placement.node for node_placement in sorted(membership.member_placements, key=rank)]
 
     @property
     def is_followed_node_removed(self) -> bool:
@@ -317,7 +317,7 @@ class VolumeReplica:
     @property
     def lag(self) -> ReplicaLag:
         """How far the replica is behind the writer now, in records and in seconds."""
-        behind_ms = self.core.lag.behind_ms(self.clock.now() * 1000)
+        behind_ms = self.core.lag.compute_lag_ms(self.clock.now() * 1000)
         records = max(self.core.durable_lsn - self._applied_lsn, 0)
         return ReplicaLag(records, None if behind_ms is None else behind_ms / 1000)
 
@@ -326,7 +326,7 @@ class VolumeReplica:
         """The lowest LSN that a reader of this replica still uses; the last applied LSN if there is no reader."""
         return min(self._read_points.values(), default=self._applied_lsn)
 
-    async def reached(self, lsn: int, *, timeout_s: float = 10.0) -> int:
+    async def wait_for_lsn(self, lsn: int, *, timeout_s: float = 10.0) -> int:
         """Waits until all records up to `lsn` are applied, so that clients can read their own writes.
 
         Returns the last applied LSN. Raises ReplicaBehindError after `timeout_s`, or the error that stopped the
@@ -353,7 +353,7 @@ class VolumeReplica:
             await self._changed.wait()
 
     @contextlib.contextmanager
-    def reading(self) -> Iterator[Callable[[], int]]:
+    def pin_read_point(self) -> Iterator[Callable[[], int]]:
         """Keeps the volume's state at the last applied LSN readable while the `with` block runs.
 
         The block gets a function that returns this LSN. That function raises ReadPointLostError once the volume no
@@ -362,14 +362,14 @@ class VolumeReplica:
         key, lsn = object(), self._applied_lsn
         self._read_points[key] = lsn
 
-        def point() -> int:
+        def get_read_point() -> int:
             self._check_failure()
             if lsn < self.core.low_water_lsn:
                 raise ReadPointLostError(self.volume, self.name, lsn, self.core.low_water_lsn)
             return lsn
 
         try:
-            yield point
+            yield get_read_point
         finally:
             del self._read_points[key]
 
@@ -384,7 +384,7 @@ class VolumeReplica:
     # -- lifecycle-------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
-        await self._bus.create_topics(topics.specs(self.volume))
+        await self._bus.create_topics(topics.build_specs(self.volume))
         await self.node_client.__aenter__()
         try:
             await self._members.__aenter__()
@@ -404,7 +404,7 @@ class VolumeReplica:
         await durable.__aenter__()
         await durable.seek(self._durable, (await self._bus.offsets(self._durable)).end)
         self._start_task(self._listen_durable(durable), "durable")
-        for record in await topics.last_records(self._bus, self._topics.durable, 1):
+        for record in await topics.read_last_records(self._bus, self._topics.durable, 1):
             await self._on_record(record)
         replies = await self.node_client.request_all(timeout_s=START_TIMEOUT_S)
         statuses = [reply.status for reply in replies.values()]

@@ -23,7 +23,7 @@ async def run_backup(process: Process) -> None:
     backup_settings = settings.BackupSettings(
         retention_days=_parse_retention_days(process.options.get("retention-days"))
     )
-    await process.require_bus().create_topics(topics.specs(volume))
+    await process.require_bus().create_topics(topics.build_specs(volume))
     await process.unless_stopped(system.complete_restore(process, volume))
     if "to" in process.options:
         await _back_up(process, volume, process.options["to"], backup_settings, lambda: False, set())
@@ -37,7 +37,7 @@ async def _back_up_to_current_url(process: Process, volume: str, backup_settings
 
     Returns when that URL changes or the process stops.
     """
-    *former, url = urls = settings.backup_urls(process.data_dir)
+    *former, url = urls = settings.list_backup_urls(process.data_dir)
     if former:  # part of a system's backup, which is only as recent as its oldest part
         backup_settings = dataclasses.replace(backup_settings, empty_every_s=backup_settings.every_s)
     await _back_up(
@@ -45,7 +45,7 @@ async def _back_up_to_current_url(process: Process, volume: str, backup_settings
         volume,
         url,
         backup_settings,
-        lambda: settings.backup_urls(process.data_dir) != urls,
+        lambda: settings.list_backup_urls(process.data_dir) != urls,
         set(former) - {url},
     )
 

@@ -32,7 +32,7 @@ class QuarantineError(errors.SixfoldError):
 async def quarantine(
     process: Process, disk: Disk, directory: Path, damage: errors.SixfoldError, *, volume: str, node: str
 ) -> Path:
-    """Moves the directory of the node `node` aside, because its log cannot be opened. Returns the new path.
+    """Moves the directory of `node` aside, because its log cannot be opened. Returns the new path.
 
     `damage` is the error that opening the log raised. The directory is never deleted. The node then starts with an
     empty log and gets all records from the other nodes. It may have acknowledged records that it no longer has, so it

@@ -27,7 +27,7 @@ from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.backup import archive, restore, system
 from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.backup.keys import follow, read_kms_key, unlock
-from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, node_directory
+from sixfold_functions.volume.disk import FreeSpace, LogDamagedError, LogError, OsDisk, get_node_directory
 from sixfold_functions.volume.encryption import key_provider
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, Keyring
 from sixfold_functions.volume.encryption.settings import read
@@ -46,8 +46,8 @@ async def run_storage(process: Process) -> None:
     name = process.options.get("node", "")
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
     pace = scrub.parse_rate(process.options.get("scrub-mb-per-s") or os.environ.get(scrub.RATE_VARIABLE))
-    bus, disk, directory = process.require_bus(), OsDisk(), node_directory(process.data_dir, volume, name)
-    await bus.create_topics(topics.specs(volume))
+    bus, disk, directory = process.require_bus(), OsDisk(), get_node_directory(process.data_dir, volume, name)
+    await bus.create_topics(topics.build_specs(volume))
     view, _ = await discovery.load(bus, process.registry, volume)
     announced = view.membership
     node_placement = announced.get_placement(name)
@@ -61,7 +61,7 @@ async def run_storage(process: Process) -> None:
     await process.unless_stopped(system.complete_restore(process, volume))
     # Nodes that were added later get the first records of a restored volume from the others.
     origin = await restore.read_origin(bus, volume, name, process.registry) if name in placement.NODES else None
-    segments = reencryption.segments(disk, directory)
+    segments = reencryption.list_segment_keys(disk, directory)
     key_settings = read(process.options, os.environ)
     if view.kms_keys and not segments and not key_settings.kms_key:
         key_settings = dataclasses.replace(key_settings, kms_key=view.kms_keys[-1])  # as the other nodes
@@ -72,7 +72,7 @@ async def run_storage(process: Process) -> None:
         )  # as before it was lost
     provider = key_provider.create_for_node(process, key_settings, volume, name)
     keyring_request = provider.load_keyring(
-        reencryption.envelopes(segments),
+        reencryption.collect_envelopes(segments),
         current=segments[-1].envelope if segments else None,
         reencrypt=bool(segments) and segments[-1].reencrypt,
     )
@@ -124,7 +124,7 @@ async def run_storage(process: Process) -> None:
             clock=process.clock,
             pace=pace,
         )
-        async with _shared_records_connected(process, node):
+        async with _connect_shared_records(process, node):
             await service.run(process.stopping, process.ready)
         process.finished = node.acceptor.is_removed
     finally:
@@ -188,7 +188,7 @@ def _is_empty(directory: Path, volume: str, name: str, registry: TypeRegistry, k
 
 
 @contextlib.asynccontextmanager
-async def _shared_records_connected(process: Process, node: StorageNode) -> AsyncIterator[None]:
+async def _connect_shared_records(process: Process, node: StorageNode) -> AsyncIterator[None]:
     """Lets the node of a cloned volume read the source volume's backup while the block runs.
 
     The clone shares its first records with that backup. The backup's data keys are loaded before the node serves reads,

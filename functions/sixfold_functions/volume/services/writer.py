@@ -31,11 +31,11 @@ async def run_writer(process: Process) -> None:
         await _serve_as_writer(process, volume)
         return
     bus, log = process.require_bus(), structlog.get_logger().bind(volume=volume)
-    await bus.create_topics(topics.specs(volume))
+    await bus.create_topics(topics.build_specs(volume))
     process.ready()
     while not process.stopping.is_set():
         log.info("this writer takes over when the volume has no other one", action="volume.writer.standby")
-        waiting = standby.until_no_writer(bus, volume, clock=process.clock, rng=random.SystemRandom())
+        waiting = standby.wait_until_no_writer(bus, volume, clock=process.clock, rng=random.SystemRandom())
         await process.unless_stopped(waiting)
         with contextlib.suppress(StaleWriterError):
             await _serve_as_writer(process, volume)

@@ -84,25 +84,25 @@ class AncestorLog:
         if self.reader is not None and request.count and request.from_lsn <= self.last_lsn:
             await asyncio.to_thread(self.reader.prepare, request.from_lsn)
 
-    def locations(self, first_lsn: int, last_lsn: int) -> Iterator[index.BatchLocation]:
+    def iter_locations(self, first_lsn: int, last_lsn: int) -> Iterator[index.BatchLocation]:
         """Yields a reference to each batch from `first_lsn` to `last_lsn` that is in the source volume's backup.
 
-        The method `batch` reads the batch for such a reference. Raises LogDamagedError.
+        The method `read_batch` reads the batch for such a reference. Raises LogDamagedError.
         """
         first_lsn, last_lsn = max(first_lsn, self.start.last_lsn + 1), min(last_lsn, self.last_lsn)
         if first_lsn <= last_lsn:
-            for event in self._between(first_lsn, last_lsn):
+            for event in self._read_between(first_lsn, last_lsn):
                 yield index.BatchLocation(segment_log.FrameLocation(0, event.first_lsn), 0)
 
-    def batch(self, location: index.BatchLocation) -> VolumeRedoBatch:
+    def read_batch(self, location: index.BatchLocation) -> VolumeRedoBatch:
         """Reads the batch that `location` refers to from the source volume's backup. Raises LogDamagedError."""
-        return next(self._between(location.frame.position, location.frame.position))
+        return next(self._read_between(location.frame.position, location.frame.position))
 
     def encode(self, event: VolumeRedoBatch) -> bytes:
         """Encodes a batch from before the volume was cloned. The format is Avro, as in this node's own log."""
         return avro.codec(VolumeRedoBatch).encode(event)
 
-    def _between(self, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
+    def _read_between(self, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
         if self.reader is None:
             raise disk.LogDamagedError(
                 f"{self._label}: cannot read the records that it shares with another volume yet; try again"

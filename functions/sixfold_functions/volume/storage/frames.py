@@ -138,7 +138,7 @@ def decode(data: bytes, start: int = 0) -> Frame | None:
     return Frame(sequence, decode_entries(body), HEAD_BYTES + length)
 
 
-def length_at(head: bytes) -> int:
+def parse_length(head: bytes) -> int:
     """Returns the total size in bytes of the frame whose header is `head`; 0 if the header is invalid."""
     if len(head) < HEAD_BYTES:
         return 0
@@ -185,7 +185,7 @@ KIND_BY_TYPE_NAME = {cls.__event__.type.encode(): kind for kind, cls in EVENT_TY
 KIND_BY_CLASS = {cls: kind for kind, cls in EVENT_TYPES.items()}
 
 
-def kind_from_headers(headers: Iterable[tuple[str, bytes | None]]) -> EntryKind | None:
+def parse_kind(headers: Iterable[tuple[str, bytes | None]]) -> EntryKind | None:
     """Returns the kind of log entry for a bus record with these `headers`; None if nodes do not store such events."""
     for name, value in headers:
         if name == "ce_type":

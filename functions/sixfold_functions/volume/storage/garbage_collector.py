@@ -74,17 +74,19 @@ class GarbageCollector:
 
     def collect(self) -> bool:
         """Deletes segments that are no longer needed. Returns False if there are none. Raises LogFailedError."""
-        lsn = retention.collectable_lsn(self.retention_limits())
+        lsn = retention.compute_collectable_lsn(self.retention_limits())
         if lsn <= self._log_start.lsn:
             return False
         newest = min(self._log.newest, self._log.first + SEGMENTS_MAX)
-        first_segment = retention.oldest_needed_segment(self._log.first, newest, lsn, self._highest_lsn_before)
+        first_segment = retention.find_oldest_needed_segment(
+            self._log.first, newest, lsn, self._find_highest_lsn_before
+        )
         if first_segment == self._log.first:
             return False
         checkpoint = self._get_checkpoint(first_segment)
         assert checkpoint is not None
         try:
-            compacted_lsn = self._round_to_batch_end(retention.highest_lsn(checkpoint.node.prefix))
+            compacted_lsn = self._round_to_batch_end(retention.get_highest_lsn(checkpoint.node.prefix))
         except disk.LogDamagedError:
             return False  # a row of the index is damaged; it is repaired first
         self._delete_before(first_segment, max(compacted_lsn, self._log_start.lsn), checkpoint)
@@ -151,9 +153,9 @@ class GarbageCollector:
                 self._checkpoints[segment] = None  # written by another version
         return self._checkpoints[segment]
 
-    def _highest_lsn_before(self, segment: int) -> int | None:
+    def _find_highest_lsn_before(self, segment: int) -> int | None:
         checkpoint = self._get_checkpoint(segment)
-        return None if checkpoint is None else retention.highest_lsn(checkpoint.node.prefix)
+        return None if checkpoint is None else retention.get_highest_lsn(checkpoint.node.prefix)
 
     def _round_to_batch_end(self, lsn: int) -> int:
         """Rounds `lsn` down to the last LSN of a durable batch. Raises LogDamagedError."""
@@ -164,6 +166,6 @@ class GarbageCollector:
 async def run(collector: GarbageCollector, clock: clocks.Clock) -> None:
     """Collects garbage regularly until cancelled. Raises LogFailedError, which stops the node."""
     while True:
-        idle_s = clocks.until_tick_s(clock.monotonic(), IDLE_POLL_INTERVAL_S)
+        idle_s = clocks.compute_tick_delay_s(clock.monotonic(), IDLE_POLL_INTERVAL_S)
         await clock.sleep(POLL_INTERVAL_S if collector.has_old_segments() else idle_s)
         collector.collect()

@@ -59,7 +59,7 @@ class Gossip:
         )
         self._acknowledge = acknowledge
         self._membership = node.acceptor.membership
-        self.plan = GossipPlan(self._peers(), rng=rng or random.SystemRandom(), timing=timing)
+        self.plan = GossipPlan(self._list_peers(), rng=rng or random.SystemRandom(), timing=timing)
         self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
 
     async def run(self) -> None:
@@ -68,9 +68,9 @@ class Gossip:
         Errors of this storage node are raised, and stop the node.
         """
         while True:
-            idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
+            idle_s = clocks.compute_tick_delay_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
             await self._clock.sleep(idle_s if self.plan.is_done(self._summarize_log()) else POLL_INTERVAL_S)
-            request = self._due_request()
+            request = self._poll_request()
             if request is None:
                 continue
             try:
@@ -79,17 +79,17 @@ class Gossip:
                 self.plan.on_reply(request, None, self._summarize_log())
                 self._log.warning("the bus is unavailable; retrying", action="volume.bus.failed", error=str(error))
 
-    def _peers(self) -> list[str]:
+    def _list_peers(self) -> list[str]:
         return [name for name in self._membership.members if name != self._node.acceptor.node]
 
     def _summarize_log(self) -> LogSummary:
         return gossip.summarize(self._node.acceptor, self._node.position)
 
-    def _due_request(self) -> PeerRequest | None:
+    def _poll_request(self) -> PeerRequest | None:
         if self._membership is not self._node.acceptor.membership:
             self._membership = self._node.acceptor.membership
-            self.plan.set_peers(self._peers())
-        return self.plan.due(self._summarize_log(), self._clock.monotonic())
+            self.plan.set_peers(self._list_peers())
+        return self.plan.poll_request(self._summarize_log(), self._clock.monotonic())
 
     def on_reply(self, reply: VolumeReadReplied) -> None:
         """Passes a peer's reply to the request that waits for it."""
@@ -105,7 +105,7 @@ class Gossip:
             else:
                 status = await self._fetch(request)
             self.plan.on_reply(request, status, self._summarize_log())
-            next_request = self._due_request()
+            next_request = self._poll_request()
             if next_request is None:
                 break
             request = next_request
@@ -125,7 +125,7 @@ class Gossip:
         return batch_reply.reply.status
 
     async def _fetch_parallel(self, request: PeerRequest) -> tuple[PeerRequest, VolumeNodeAcknowledged | None]:
-        """Fetches a large range of records from several other nodes in parallel. The request `request` gives the range.
+        """Fetches a large range of records from several other nodes in parallel. `request` gives the range.
 
         Returns a new request whose field `peer` names the node whose reply was used last, and its status.
         The status is None if no node sent usable records.
@@ -133,7 +133,7 @@ class Gossip:
         last_lsn, status = request.first_lsn + request.records - 1, None
         read_ahead = node_client.ReadAhead(
             functools.partial(
-                self._read_any, [request.peer, *(peer for peer in self._peers() if peer != request.peer)]
+                self._read_any, [request.peer, *(peer for peer in self._list_peers() if peer != request.peer)]
             ),
             last_lsn,
         )
@@ -189,7 +189,7 @@ class Gossip:
         The batches are checked against this node's current state, which may have changed since it sent the request.
         """
         ack = self._node.apply_from_peer(
-            gossip.events_from_reply(batch_reply.reply, batch_reply.batches, self._summarize_log())
+            gossip.convert_reply_to_events(batch_reply.reply, batch_reply.batches, self._summarize_log())
         )
         if ack is not None:
             self._acknowledge(ack)

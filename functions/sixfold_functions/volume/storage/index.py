@@ -92,7 +92,7 @@ class Index:
         if self._tail:
             return self._tail[-1].last_lsn
         if self._written > self.base:
-            return self._row(self._written - 1).last_lsn
+            return self._read_row(self._written - 1).last_lsn
         return max(self.base_lsn, self.start_lsn)
 
     def open(self) -> None:
@@ -121,13 +121,13 @@ class Index:
         """
         file, self._tail, self._written, self._read = self._require_file(), [], rows, (0, 0)
         try:
-            is_valid = rows >= self.base and file.size() >= self._position(rows) and self.last_lsn == last_lsn
+            is_valid = rows >= self.base and file.size() >= self._compute_position(rows) and self.last_lsn == last_lsn
         except disk.LogDamagedError:
             is_valid = False
         if not is_valid:
             return False
         try:
-            file.truncate(self._position(rows))
+            file.truncate(self._compute_position(rows))
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
         return True
@@ -142,7 +142,7 @@ class Index:
         try:
             self._require_file().truncate(0)
             if self._skip:
-                self._require_file().append(_encode_row(_header_row(rows, last_lsn)))
+                self._require_file().append(_encode_row(_build_header_row(rows, last_lsn)))
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
 
@@ -160,8 +160,8 @@ class Index:
                 source, target = self._require_file(), self._disk.open(new, create=True)
                 on_failure.callback(target.close)
                 target.truncate(0)
-                target.append(_encode_row(_header_row(rows, last_lsn)))
-                for position in range(self._position(rows), source.size(), _COPY_BYTES):
+                target.append(_encode_row(_build_header_row(rows, last_lsn)))
+                for position in range(self._compute_position(rows), source.size(), _COPY_BYTES):
                     target.append(disk.read_or_zeros(source, position, min(_COPY_BYTES, source.size() - position)))
                 target.fdatasync()
                 self._disk.rename(new, self._path)
@@ -178,7 +178,7 @@ class Index:
             raise disk.write_error(error, self._directory, self._label) from error
         return True
 
-    def _position(self, number: int) -> int:
+    def _compute_position(self, number: int) -> int:
         """Returns the byte position in the index file of the row with this number."""
         return self._skip + (number - self.base) * ROW_BYTES
 
@@ -215,21 +215,23 @@ class Index:
         end_lsn, number = self._read
         if first_lsn != end_lsn + 1 or number < self.base:
             numbers = range(self.base, len(self))
-            number = self.base + bisect.bisect_left(numbers, first_lsn, key=lambda number: self._row(number).last_lsn)
+            number = self.base + bisect.bisect_left(
+                numbers, first_lsn, key=lambda number: self._read_row(number).last_lsn
+            )
         while number < len(self):
             written = number < self._written
-            for row in self._rows(number, _READ_ROWS) if written else self._tail[number - self._written :]:
+            for row in self._read_rows(number, _READ_ROWS) if written else self._tail[number - self._written :]:
                 if row.first_lsn > last_lsn:
                     return
                 number += 1
                 self._read = row.last_lsn, number
                 yield row
 
-    def row(self, number: int) -> IndexRow | None:
+    def try_read_row(self, number: int) -> IndexRow | None:
         """Returns the index row with this number; None if it is damaged. The volume's first batch has number 0."""
         has_damage = self.has_damage
         try:
-            return self._row(number)
+            return self._read_row(number)
         except disk.LogDamagedError:
             self.has_damage = has_damage
             return None
@@ -242,20 +244,20 @@ class Index:
         """Overwrites the damaged index row `number` with `row`. Raises LogFailedError."""
         file, self._read = self._require_file(), (0, 0)
         try:
-            file.write_at(self._position(number), _encode_row(row))
+            file.write_at(self._compute_position(number), _encode_row(row))
             file.fdatasync()
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
 
-    def _row(self, number: int) -> IndexRow:
+    def _read_row(self, number: int) -> IndexRow:
         if number >= self._written:
             return self._tail[number - self._written]
-        return self._decode_row(disk.read_or_zeros(self._require_file(), self._position(number), ROW_BYTES))
+        return self._decode_row(disk.read_or_zeros(self._require_file(), self._compute_position(number), ROW_BYTES))
 
-    def _rows(self, number: int, count: int) -> Iterator[IndexRow]:
+    def _read_rows(self, number: int, count: int) -> Iterator[IndexRow]:
         """Yields up to `count` index rows, starting at row `number`. Reads them together, and decodes them lazily."""
         count = min(count, self._written - number)
-        data = disk.read_or_zeros(self._require_file(), self._position(number), count * ROW_BYTES)
+        data = disk.read_or_zeros(self._require_file(), self._compute_position(number), count * ROW_BYTES)
         for start in range(0, count * ROW_BYTES, ROW_BYTES):
             yield self._decode_row(data[start : start + ROW_BYTES])
 
@@ -281,7 +283,7 @@ class Index:
             self._file = None
 
 
-def _header_row(rows: int, last_lsn: int) -> IndexRow:
+def _build_header_row(rows: int, last_lsn: int) -> IndexRow:
     return IndexRow(0, last_lsn, BatchLocation(segment_log.FrameLocation(0, rows), 0))
 
 

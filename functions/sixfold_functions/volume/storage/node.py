@@ -49,7 +49,7 @@ from sixfold_functions.volume.storage.segment_repair import SegmentRepair
 # A reply is one record of a topic. It contains as many records as fit, and the client requests the rest.
 
 
-def encoded_bytes(data: bytes) -> int:
+def count_encoded_bytes(data: bytes) -> int:
     """Returns the size of `data` as an Avro `bytes` value: the data and its length prefix, a zigzag varint."""
     return len(data) + max((2 * len(data)).bit_length() + 6, 7) // 7
 
@@ -74,24 +74,24 @@ def build_read_reply(
         status=status,
         first_lsn=max(request.from_lsn, 1),
     )
-    parts = ([value] for value in values) if request.raw_batches else _records(batches, reply.first_lsn, last_lsn)
+    parts = ([value] for value in values) if request.raw_batches else _iter_records(batches, reply.first_lsn, last_lsn)
     fitting: list[bytes] = []
     size = 0
     try:
         for part in parts:
-            step = sum(map(encoded_bytes, part))
+            step = sum(map(count_encoded_bytes, part))
             if size and size + step > settings.REPLY_BYTES_MAX:
                 break
             size += step
             fitting += part
     except disk.LogDamagedError as damage:
-        return error_reply(reply, str(damage))
+        return build_error_reply(reply, str(damage))
     if request.raw_batches:
         return msgspec.structs.replace(reply, batches=fitting)
     return msgspec.structs.replace(reply, payloads=fitting)
 
 
-def _records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) -> Iterator[list[bytes]]:
+def _iter_records(batches: Iterator[VolumeRedoBatch], first_lsn: int, last_lsn: int) -> Iterator[list[bytes]]:
     for batch in batches:
         yield batch.payloads[max(first_lsn - batch.first_lsn, 0) : last_lsn - batch.first_lsn + 1]
 
@@ -111,8 +111,8 @@ def with_epoch_start(reply: VolumeReadReplied, epoch_start: VolumeLogTruncated |
     )
 
 
-def error_reply(reply: VolumeReadReplied, error: str) -> VolumeReadReplied:
-    """Returns the reply `reply` with the message `error` and no records."""
+def build_error_reply(reply: VolumeReadReplied, error: str) -> VolumeReadReplied:
+    """Returns `reply` with the message `error` and no records."""
     return msgspec.structs.replace(reply, payloads=[], batches=[], error=error)
 
 
@@ -174,7 +174,7 @@ class StorageNode:
             self._log_start,
             volume=volume,
             node=name,
-            retention_limits=self._retention_limits,
+            retention_limits=self._get_retention_limits,
             batch=self.read_batch,
         )
 
@@ -206,7 +206,7 @@ class StorageNode:
         self._append_marker(frames.EntryKind.STARTED)
 
     def _append_marker(self, kind: frames.EntryKind) -> None:
-        self._log.next_location()
+        self._log.prepare_next_location()
         self._log.append([frames.FrameEntry(kind, self.position, self.acceptor.incarnation.to_bytes(8, "big"))])
 
     def _replay(self, *, from_start: bool) -> bool:
@@ -224,18 +224,18 @@ class StorageNode:
         # After each frame, because the log may next rewrite the torn start of a segment, with a checkpoint of this
         # state.
         self.position = replay.position
-        self._index_released()
+        self._index_final_batches()
 
     def _encode_checkpoint(self) -> bytes:
         """Encodes the node's state as JSON. Each new segment file starts with it, so a restart can skip older files."""
         if not self.acceptor.incarnation:
             return b""  # the first segment has none
-        self._index_released()
+        self._index_final_batches()
         self._index.sync()
         checkpoint = replay.Checkpoint(self.acceptor.state(), self.position, len(self._index), is_reset=self._is_reset)
         return msgspec.json.encode(checkpoint)
 
-    def _index_released(self) -> None:
+    def _index_final_batches(self) -> None:
         """Moves final batches from memory to the index. A batch is final if no recovery can change it."""
         for entry in self.acceptor.prefix.pop_final():
             self._index.add(index.IndexRow(entry.first_lsn, entry.last_lsn, entry.location))
@@ -260,10 +260,10 @@ class StorageNode:
 
         Returns the acknowledgement to send.
         """
-        location = self._log.next_location()
+        location = self._log.prepare_next_location()
         entries: list[frames.FrameEntry] = []
         for record in records:
-            kind = frames.kind_from_headers(record.headers)
+            kind = frames.parse_kind(record.headers)
             if kind is not None and record.value is not None:
                 entry = frames.FrameEntry(kind, record.offset, record.value)
                 try:
@@ -284,8 +284,8 @@ class StorageNode:
     def _store(self, entries: Sequence[frames.FrameEntry]) -> VolumeNodeAcknowledged:
         self._log.append(entries)
         self._acknowledged.write(self.acceptor.log_epoch, self.acceptor.prefix.complete_lsn)
-        self._index_released()
-        return self.acceptor.acknowledgement()
+        self._index_final_batches()
+        return self.acceptor.build_acknowledgement()
 
     def apply_from_peer(self, events: Sequence[Redo], values: Sequence[bytes] = ()) -> VolumeNodeAcknowledged | None:
         """Stores events from another node or a backup, like events that the writer sent. Syncs the log once.
@@ -293,7 +293,7 @@ class StorageNode:
         `values` are the encoded events, if the caller has them. Returns the acknowledgement to send, or None if nothing
         changed.
         """
-        location = self._log.next_location()
+        location = self._log.prepare_next_location()
         entries: list[frames.FrameEntry] = []
         for event_index, event in enumerate(events):
             if self.event_filter(event) and self.acceptor.apply(event, index.BatchLocation(location, len(entries))):
@@ -310,7 +310,7 @@ class StorageNode:
         the other node has stored. Returns the acknowledgement to send, or None if the old log already reaches `end`.
         """
         self.apply_from_peer(events)
-        self._index_released()
+        self._index_final_batches()
         if not self.acceptor.reset_to(end, clock_ms):
             return None
         self._index.restart(len(self._index), end.last_lsn)
@@ -320,7 +320,7 @@ class StorageNode:
         finally:
             self._is_reset = False
         self.collector.retain_newest()
-        return self.acceptor.acknowledgement()
+        return self.acceptor.build_acknowledgement()
 
     def decode_batches(self, reply: VolumeReadReplied) -> list[VolumeRedoBatch]:
         """Decodes the batches in another node's reply. Raises avro.DecodeError."""
@@ -329,17 +329,17 @@ class StorageNode:
 
     def handle_read(self, request: VolumeReadRequested) -> VolumeReadReplied:
         """Creates the reply to a request for records or for the node's status."""
-        status = self.acceptor.acknowledgement()
+        status = self.acceptor.build_acknowledgement()
         first_lsn = max(request.from_lsn, 1)
         last_lsn = (
             status.complete_lsn
             if request.raw_batches
-            else self.acceptor.readable_lsn(request.epoch, request.durable_lsn)
+            else self.acceptor.compute_readable_lsn(request.epoch, request.durable_lsn)
         )
         last_lsn = min(last_lsn, first_lsn + request.count - 1)
         # The reply contains the node's status even if the records are damaged.
-        deleted_error = self._deleted_message(first_lsn)
-        locations = self.locations(first_lsn, last_lsn) if request.count > 0 and not deleted_error else iter(())
+        deleted_error = self._format_deleted_message(first_lsn)
+        locations = self.iter_locations(first_lsn, last_lsn) if request.count > 0 and not deleted_error else iter(())
         error = deleted_error if request.count > 0 else ""
         try:
             first = next(locations, None) if request.raw_batches else None
@@ -351,20 +351,20 @@ class StorageNode:
             map(self.read_batch, locations),
         )  # only one of the two is used
         reply = build_read_reply(request, status, values, batches, last_lsn)
-        reply = error_reply(reply, error) if error else reply
+        reply = build_error_reply(reply, error) if error else reply
         reply = msgspec.structs.replace(
             reply,
             membership=self.acceptor.membership_event,
             compacted_lsn=self.compacted_lsn,
             log_bytes=self._log.size,
-            behind_bytes=0 if first is None or deleted_error else self._bytes_from(first),
+            behind_bytes=0 if first is None or deleted_error else self._count_bytes_from(first),
         )
         if request.raw_batches:
             reply = with_epoch_start(reply, self.acceptor.epoch_start)
             reply = self._with_floor(reply) if request.count > 0 and deleted_error else reply
         return reply
 
-    def _deleted_message(self, requested_lsn: int) -> str:
+    def _format_deleted_message(self, requested_lsn: int) -> str:
         """Returns an error message if the record at `requested_lsn` was deleted; otherwise an empty string."""
         if requested_lsn > self.compacted_lsn:
             return ""
@@ -391,7 +391,7 @@ class StorageNode:
             floor_append_offset=end.append_offset,
         )
 
-    def _retention_limits(self) -> retention.RetentionLimits:
+    def _get_retention_limits(self) -> retention.RetentionLimits:
         """Returns the LSNs that decide which old records this node may delete.
 
         There is one each for recovery, for readers, for backups, and for the user's requests to trim the log.
@@ -404,36 +404,36 @@ class StorageNode:
             trimmed_lsn=acceptor.trimmed_lsn,
         )
 
-    def _bytes_from(self, location: index.BatchLocation) -> int:
-        return self._log.size if ancestor.is_shared(location) else self._log.size_from(location.frame)
+    def _count_bytes_from(self, location: index.BatchLocation) -> int:
+        return self._log.size if ancestor.is_shared(location) else self._log.count_bytes_from(location.frame)
 
     def rotate(self, key: DataKey, *, reencrypt: bool) -> None:
         """Starts a new segment file, encrypted with `key`. With `reencrypt`, older files will be re-encrypted too."""
         self.keyring.use(key, reencrypt=reencrypt)
         self._log.roll()
 
-    def segments(self) -> list[reencryption.SegmentKey]:
+    def list_segments(self) -> list[reencryption.SegmentKey]:
         """The segment files of the node's log, and their data keys."""
-        return reencryption.segments(self._disk, self._directory)
+        return reencryption.list_segment_keys(self._disk, self._directory)
 
-    def rewriter(self) -> SegmentRewriter:
+    def create_rewriter(self) -> SegmentRewriter:
         """Creates the object that re-encrypts the node's segments."""
         return SegmentRewriter(self._disk, self._directory, self._log, label=self._label, keyring=self.keyring)
 
-    def segment_repair(self) -> SegmentRepair:
+    def create_segment_repair(self) -> SegmentRepair:
         """Creates the object that repairs the node's damaged segments."""
         return SegmentRepair(
             self._disk, self._directory, self._log, self._index, self.acceptor, decode=self._decode, label=self._label
         )
 
-    def locations(self, first_lsn: int, last_lsn: int) -> Iterator[index.BatchLocation]:
+    def iter_locations(self, first_lsn: int, last_lsn: int) -> Iterator[index.BatchLocation]:
         """Yields where the batches with records from `first_lsn` to `last_lsn` are stored, up to the first gap.
 
         Raises LogDamagedError.
         """
         released = (row.location for row in self._index.between(first_lsn, last_lsn))
         waiting = (entry.location for entry in self.acceptor.prefix.between(first_lsn, last_lsn))
-        return itertools.chain(self.shared.locations(first_lsn, last_lsn), released, waiting)
+        return itertools.chain(self.shared.iter_locations(first_lsn, last_lsn), released, waiting)
 
     @property
     def compacted_lsn(self) -> int:
@@ -443,13 +443,13 @@ class StorageNode:
     def read_encoded(self, location: index.BatchLocation) -> bytes:
         """Reads the batch that is stored at `location`, as Avro bytes. Raises LogDamagedError."""
         if ancestor.is_shared(location):
-            return self.shared.encode(self.shared.batch(location))
+            return self.shared.encode(self.shared.read_batch(location))
         return self._read_entry(location).data
 
     def read_batch(self, location: index.BatchLocation) -> VolumeRedoBatch:
         """Reads and decodes the batch that is stored at `location`. Raises LogDamagedError."""
         if ancestor.is_shared(location):
-            return self.shared.batch(location)
+            return self.shared.read_batch(location)
         event = self._decode(self._read_entry(location))
         assert isinstance(event, VolumeRedoBatch)
         return event

@@ -38,7 +38,7 @@ class SegmentKey(NamedTuple):
     """Whether older files were to be re-encrypted when this segment was started."""
 
 
-def segments(disk: Disk, directory: Path) -> list[SegmentKey]:
+def list_segment_keys(disk: Disk, directory: Path) -> list[SegmentKey]:
     """Lists the segment files in `directory` with their sizes and data keys, in order. Raises OSError.
 
     Files whose header cannot be read are left out.
@@ -48,7 +48,7 @@ def segments(disk: Disk, directory: Path) -> list[SegmentKey]:
         if name.endswith(frames.SUFFIX) and name[: -len(frames.SUFFIX)].isdigit():
             file = disk.open(directory / name)
             try:
-                header = segment_cipher.decode_header(segment_cipher.first_frame(file))
+                header = segment_cipher.decode_header(segment_cipher.read_first_frame(file))
                 if header is not None:
                     segment_keys.append(
                         SegmentKey(int(name[: -len(frames.SUFFIX)]), file.size(), header.envelope, header.reencrypt)
@@ -58,7 +58,7 @@ def segments(disk: Disk, directory: Path) -> list[SegmentKey]:
     return segment_keys
 
 
-def envelopes(segment_keys: Iterable[SegmentKey]) -> list[Envelope]:
+def collect_envelopes(segment_keys: Iterable[SegmentKey]) -> list[Envelope]:
     """Returns one key header for each distinct data key that encrypts a segment file in `segment_keys`."""
     return list(
         {
@@ -69,7 +69,7 @@ def envelopes(segment_keys: Iterable[SegmentKey]) -> list[Envelope]:
     )
 
 
-def stale(segment_keys: Sequence[SegmentKey], data_key: bytes) -> list[SegmentKey]:
+def filter_stale(segment_keys: Sequence[SegmentKey], data_key: bytes) -> list[SegmentKey]:
     """Returns those of the segment files `segment_keys` that are not encrypted with `data_key`.
 
     `data_key` is given in its encrypted form.
@@ -112,7 +112,7 @@ class SegmentRewriter:
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
 
-    def stale(self) -> list[SegmentKey]:
+    def list_stale_segments(self) -> list[SegmentKey]:
         """Segments that must be re-encrypted. Raises LogFailedError."""
         current = self._keyring.current
         if current is None or not self._keyring.reencrypt:
@@ -120,12 +120,12 @@ class SegmentRewriter:
         try:
             full = [
                 segment_key
-                for segment_key in segments(self._disk, self._directory)
+                for segment_key in list_segment_keys(self._disk, self._directory)
                 if segment_key.segment < self._log.newest
             ]
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
-        return stale(full, current.blob)
+        return filter_stale(full, current.blob)
 
     def rewrite(self, segment: int) -> Generator[int]:
         """Re-encrypts a segment in steps. Each step yields the number of bytes written or read.
@@ -201,13 +201,13 @@ class SegmentRewriter:
 
     def _read_plaintext(self, segment: int, path: Path, decrypted: File) -> Iterator[bytes]:
         """Yields the decrypted content of a segment file, piece by piece. Each frame keeps its byte position."""
-        header = segment_cipher.decode_header(segment_cipher.first_frame(decrypted))
+        header = segment_cipher.decode_header(segment_cipher.read_first_frame(decrypted))
         if isinstance(decrypted, segment_cipher.ChunkedFile) or header is None or header.envelope is None:
             yield from self._read_chunks(path, decrypted)
             return
         cipher, position = SegmentCipher(self._keyring, self._label), 0
         while position < decrypted.size():
-            length = frames.length_at(disk.read_or_zeros(decrypted, position, frames.HEAD_BYTES))
+            length = frames.parse_length(disk.read_or_zeros(decrypted, position, frames.HEAD_BYTES))
             frame = frames.decode(disk.read_or_zeros(decrypted, position, length)) if length else None
             plain_frame = None if frame is None else cipher.decrypt(segment, decrypted, position, frame)
             if plain_frame is None:

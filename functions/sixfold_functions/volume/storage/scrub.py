@@ -86,12 +86,12 @@ class Scrub:
         self.wrong_rows: list[int] = []
         """Index rows that are damaged or point to a wrong batch."""
 
-    def total_bytes(self) -> int:
+    def count_remaining_bytes(self) -> int:
         """Returns the number of bytes of the log that this check still has to read."""
         first = min(max(self.position.segment, self._log.first), self._log.newest)
-        return self._log.size_from(FrameLocation(first, 0))
+        return self._log.count_bytes_from(FrameLocation(first, 0))
 
-    def steps(self) -> Iterator[int]:
+    def iter_steps(self) -> Iterator[int]:
         """Checks a storage node's log for damage, segment by segment. Yields the bytes read; index steps yield 0.
 
         The progress of the check is updated after each segment. Segments that are deleted meanwhile are skipped.
@@ -108,10 +108,10 @@ class Scrub:
             return
         file, position, read = self._log.file(segment), 0, 0
         size = file.size()
-        expected = self._first_sequence(segment)
+        expected = self._get_first_sequence(segment)
         sealed = segment == self._log.newest
         while position < size:
-            frame = self._log.frame_at(FrameLocation(segment, position))
+            frame = self._log.read_frame_at(FrameLocation(segment, position))
             if frame is not None and frame.sequence == expected:
                 position, expected, read = position + frame.size, expected + 1, read + frame.size
                 sealed = sealed or (position == size and frame.entries[0].kind is frames.EntryKind.SEALED)
@@ -130,12 +130,12 @@ class Scrub:
             self.damages.append(CorruptRange(segment, size, size, expected, expected))  # its end is missing
         yield read
 
-    def _first_sequence(self, segment: int) -> int:
-        head = self._log.frame_at(FrameLocation(segment, 0))
+    def _get_first_sequence(self, segment: int) -> int:
+        head = self._log.read_frame_at(FrameLocation(segment, 0))
         if head is not None or segment == self._log.first:
             return head.sequence if head is not None else int(segment == 1)
         offset = self._log.file(segment - 1).size() - frames.SEAL_BYTES
-        end = self._log.frame_at(FrameLocation(segment - 1, max(offset, 0)))
+        end = self._log.read_frame_at(FrameLocation(segment - 1, max(offset, 0)))
         return end.sequence + 1 if end is not None else 0
 
     def _find_next_frame(self, segment: int, position: int, size: int, expected: int) -> tuple[int, int]:
@@ -146,11 +146,11 @@ class Scrub:
         data = disk.read_or_zeros(self._log.file(segment), position, size - position)
         offset = frames.find_next_frame(data, 0)
         while offset is not None:
-            frame = self._log.frame_at(FrameLocation(segment, position + offset))
+            frame = self._log.read_frame_at(FrameLocation(segment, position + offset))
             if frame is not None and frame.sequence > expected:
                 return frame.sequence, position + offset
             offset = frames.find_next_frame(data, offset)
-        return (self._first_sequence(segment + 1) if segment < self._log.newest else expected + 1), size
+        return (self._get_first_sequence(segment + 1) if segment < self._log.newest else expected + 1), size
 
     def check_rows(self, segment: int, *, last: bool) -> Iterator[int]:
         """Checks that the index rows up to `segment` point to the right batches. If `last` is true, checks all rows."""
@@ -158,10 +158,10 @@ class Scrub:
         number = max(self.position.row, rows.base)
         frame_location: FrameLocation | None = None
         damaged = [(damage.segment, damage.start, damage.end) for damage in (*self.known_damages, *self.damages)]
-        before = rows.row(number - 1) if number > rows.base else None
+        before = rows.try_read_row(number - 1) if number > rows.base else None
         end_lsn = before.last_lsn if before is not None else None
         while number < len(rows):
-            row = rows.row(number)
+            row = rows.try_read_row(number)
             if row is not None and row.location.frame.segment > segment and not last:
                 break
             if row is None or (end_lsn is not None and row.first_lsn != end_lsn + 1):
@@ -175,7 +175,7 @@ class Scrub:
                     for damaged_segment, start, end in damaged
                 ):
                     if location != frame_location:
-                        frame_location, frame = location, self._log.frame_at(location)
+                        frame_location, frame = location, self._log.read_frame_at(location)
                         read += frame.size if frame is not None else 0
                     if not self._points_to_batch(row, frame):
                         self.wrong_rows.append(number)
@@ -189,7 +189,7 @@ class Scrub:
         self.position = msgspec.structs.replace(self.position, row=number)
 
     def _points_to_batch(self, row: index.IndexRow, frame: frames.Frame | None) -> bool:
-        batch = self._repair.batch(frame, row.location.entry) if frame is not None else None
+        batch = self._repair.decode_batch(frame, row.location.entry) if frame is not None else None
         return batch is not None and (batch.first_lsn, len(batch.payloads)) == (
             row.first_lsn,
             row.last_lsn - row.first_lsn + 1,
@@ -205,14 +205,14 @@ def repair_rows(repair: SegmentRepair, wrong: list[int]) -> Iterator[int]:
     while wrong:
         first = wrong[0]
         last = first - 1 + next((offset for offset, number in enumerate(wrong) if number != first + offset), len(wrong))
-        before = rows.row(first - 1) if first > rows.base else None
-        after = rows.row(last + 1) if last + 1 < len(rows) else None
+        before = rows.try_read_row(first - 1) if first > rows.base else None
+        after = rows.try_read_row(last + 1) if last + 1 < len(rows) else None
         candidates: dict[tuple[int, int], tuple[index.IndexRow, int]] = {}
         lsn = (before.last_lsn if before is not None else rows.base_lsn) + 1
         end_lsn = after.first_lsn - 1 if after is not None else repair.acceptor.prefix.compacted_lsn
-        for location, frame in repair.readable_frames():
+        for location, frame in repair.iter_readable_frames():
             for number in range(len(frame.entries)):
-                batch = repair.batch(frame, number)
+                batch = repair.decode_batch(frame, number)
                 if batch is not None and batch.payloads and lsn <= batch.first_lsn <= end_lsn:
                     batch_location = index.BatchLocation(location, number)
                     row = index.IndexRow(batch.first_lsn, batch.first_lsn + len(batch.payloads) - 1, batch_location)
@@ -221,7 +221,7 @@ def repair_rows(repair: SegmentRepair, wrong: list[int]) -> Iterator[int]:
         if first < rows.base:  # deleted in the meantime
             wrong[:] = [number for number in wrong if number >= rows.base]
             continue
-        next_batch = repair.batch_at(after.location) if after is not None else None
+        next_batch = repair.read_batch_at(after.location) if after is not None else None
         epoch = next_batch.backlink_epoch if next_batch is not None else repair.acceptor.prefix.floor_epoch
         for number in range(last, first - 1, -1):
             candidate = candidates.get((end_lsn, epoch))
@@ -300,7 +300,7 @@ class Scrubber:
         self._clock = clock
         self._report = report
         self._pace = pace or ScrubRate()
-        self._repair = node.segment_repair()
+        self._repair = node.create_segment_repair()
         self._log = structlog.get_logger().bind(volume=node.acceptor.volume, node=node.acceptor.node)
         self._requests: asyncio.Queue[VolumeScrubRequested] = asyncio.Queue()
         self._pending: list[VolumeScrubRequested] = []
@@ -339,11 +339,11 @@ class Scrubber:
             await asyncio.gather(report_task, return_exceptions=True)
 
     async def _run(self) -> None:
-        background = self._background()
+        background = self._scrub_in_background()
         while True:
             try:
                 wait_s = await anext(background) if self._pace.bytes_per_s_max else self._pace.poll_interval_s
-                poll_wait_s = clocks.until_tick_s(self._clock.monotonic(), self._pace.poll_interval_s)
+                poll_wait_s = clocks.compute_tick_delay_s(self._clock.monotonic(), self._pace.poll_interval_s)
                 async with asyncio.timeout(min(wait_s, poll_wait_s)):
                     request = await self._requests.get()
             except TimeoutError:
@@ -354,7 +354,7 @@ class Scrubber:
 
     # -- reading ---------------------------------------------------------------------------------------------------
 
-    async def _background(self) -> AsyncIterator[float]:
+    async def _scrub_in_background(self) -> AsyncIterator[float]:
         """Checks the log again and again, in small steps. Yields the seconds to wait after each step."""
         while True:
             position = load_position(self._repair)
@@ -362,10 +362,10 @@ class Scrubber:
             if position.started_at_ms == 0:
                 position = msgspec.structs.replace(position, started_at_ms=now_ms)
             scrub = Scrub(self._repair, position)
-            rate = max(scrub.total_bytes() * 1.1 / self._pace.period_s, self._pace.bytes_per_s_min)
+            rate = max(scrub.count_remaining_bytes() * 1.1 / self._pace.period_s, self._pace.bytes_per_s_min)
             rate = min(rate, self._pace.bytes_per_s_max)
             due_at, segment = self._clock.monotonic(), position.segment
-            for read in self._steps(scrub):
+            for read in self._iter_steps(scrub):
                 self._record_damage(scrub)
                 if scrub.position.segment != segment:
                     segment = scrub.position.segment
@@ -380,23 +380,23 @@ class Scrubber:
                 yield (next_at - clocks.now_ms(self._clock)) / 1000
             save_position(self._repair, ScrubPosition())
 
-    def _steps(self, scrub: Scrub) -> Iterator[int]:
+    def _iter_steps(self, scrub: Scrub) -> Iterator[int]:
         """Checks the node's log for damage, step by step, and yields the number of bytes read in each step.
 
         If files of the log are missing, it logs an error and checks nothing.
         """
-        self._missing = self._repair.log.missing()
+        self._missing = self._repair.log.list_missing_segments()
         if self._missing:  # the rest is not checked, because the node must start with a new log
             self._log.error("files of the log are missing", action="volume.node.damaged", segments=self._missing)
             return
-        yield from scrub.steps()
+        yield from scrub.iter_steps()
 
     async def _scrub_on_request(self, request: VolumeScrubRequested) -> None:
         """Checks the whole log at full speed for a client, repairs damage, and reports the result."""
         scrub = Scrub(self._repair, ScrubPosition())
-        total, read = scrub.total_bytes(), 0
+        total, read = scrub.count_remaining_bytes(), 0
         before = {*self._waiting}, set(self._wrong_rows)
-        for step in self._steps(scrub):
+        for step in self._iter_steps(scrub):
             read += step
             self._progress = min(read, total), total, len(scrub.damages) + len(scrub.wrong_rows)
             await asyncio.sleep(0)  # lets the node run in between
@@ -407,7 +407,7 @@ class Scrubber:
         damaged = len(all_damage[0]) + len(all_damage[1])
         if self._missing:
             damaged += len(self._missing)
-            error = disk.missing_file_message(self._repair.log.path(self._missing[0]))
+            error = disk.format_missing_file_message(self._repair.log.path(self._missing[0]))
         self._pending.remove(request)
         self._progress = 0, 0, 0
         report = scrub_report(request, total, total, damaged)
@@ -503,10 +503,10 @@ class Scrubber:
             full = log.newest
             log.roll()  # the start of the next segment contains the known state
             await self._check_segment(full)
-        volume, own, members = self._node.acceptor.volume, self._node.acceptor.node, self._node.acceptor.membership
+        volume, own_name, members = self._node.acceptor.volume, self._node.acceptor.node, self._node.acceptor.membership
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=volume) as client:
             client.set_membership(members)
-            peers = list(await client.request_all([node for node in members.members if node != own]))
+            peers = list(await client.request_all([node for node in members.members if node != own_name]))
             for key, damage in sorted(self._waiting.items()):
                 try:
                     await self._repair_range(client, peers, damage)
@@ -518,7 +518,7 @@ class Scrubber:
 
     async def _repair_range(self, client: NodeClient, peers: list[str], damage: CorruptRange) -> None:
         missing = []
-        for step in self._repair.missing_batches(damage):
+        for step in self._repair.iter_missing_batches(damage):
             missing += step
             await asyncio.sleep(0)
         batches = {

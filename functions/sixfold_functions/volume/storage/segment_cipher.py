@@ -51,7 +51,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """Size of each chunk except the last."""
 
 
-def cipher_name(label: str, segment: int) -> str:
+def format_cipher_name(label: str, segment: int) -> str:
     """Returns the name under which the log segment with the number `segment` is encrypted.
 
     The encryption authenticates this name, so segment files cannot be swapped unnoticed.
@@ -69,10 +69,10 @@ def decode_header(frame: frames.Frame | None) -> SegmentHeader | None:
         return None
 
 
-def first_frame(file: File) -> frames.Frame | None:
+def read_first_frame(file: File) -> frames.Frame | None:
     """Reads the first frame of a segment file, which has the file's header; None if it is incomplete or damaged."""
     start = len(MAGIC) if is_chunked(file) else 0
-    length = frames.length_at(disk.read_or_zeros(file, start, frames.HEAD_BYTES))
+    length = frames.parse_length(disk.read_or_zeros(file, start, frames.HEAD_BYTES))
     return frames.decode(disk.read_or_zeros(file, start, length)) if length else None
 
 
@@ -88,11 +88,11 @@ def open_decrypted(file: File, segment: int, label: str, keyring: Keyring) -> Fi
     """
     if not is_chunked(file):
         return file
-    head = first_frame(file)
+    head = read_first_frame(file)
     header = decode_header(head)
     if head is None or header is None or header.envelope is None or header.chunk <= 0:
         return _DamagedFile(file)
-    cipher = keyring.open(header.envelope, cipher_name(label, segment))
+    cipher = keyring.open(header.envelope, format_cipher_name(label, segment))
     return ChunkedFile(file, cipher, len(MAGIC) + head.size, header.size, header.chunk)
 
 
@@ -100,7 +100,7 @@ class ChunkWriter:
     """Writes a re-encrypted segment file: a header, and then the content, encrypted in chunks of `chunk` bytes."""
 
     def __init__(self, file: File, segment: int, label: str, keyring: Keyring, size: int, chunk: int) -> None:
-        new_key = keyring.create_file_key(cipher_name(label, segment))
+        new_key = keyring.create_file_key(format_cipher_name(label, segment))
         assert new_key is not None, "a chunked file needs a current data key"
         envelope, self._cipher = new_key
         header = SegmentHeader(format=3, label=label, segment=segment, envelope=envelope, size=size, chunk=chunk)
@@ -148,10 +148,10 @@ class ChunkedFile:
             position += len(part)
         return b"".join(parts)
 
-    def chunk(self, number: int) -> bytes | None:
+    def read_chunk(self, number: int) -> bytes | None:
         """Reads and decrypts one chunk of the file. Returns None if the chunk is damaged or was tampered with."""
-        size = self._length(number)
-        frame = frames.decode(disk.read_or_zeros(self._file, self._chunk_position(number), _FRAME_BYTES + size))
+        size = self._compute_chunk_length(number)
+        frame = frames.decode(disk.read_or_zeros(self._file, self._locate_chunk(number), _FRAME_BYTES + size))
         if frame is None or frame.sequence != number + 1 or frame.entries[0].kind is not frames.EntryKind.ENCRYPTED:
             return None
         return self._cipher.open(_CHUNK, number * self._chunk, number, self._size, frame.entries[0].data)
@@ -159,7 +159,7 @@ class ChunkedFile:
     def is_readable(self, position: int, size: int) -> bool:
         """Whether the `size` bytes at `position` can be decrypted, that is, none of their chunks is damaged."""
         first, last = position // self._chunk, (min(position + size, self._size) - 1) // self._chunk
-        return all(self.chunk(number) is not None for number in range(first, last + 1))
+        return all(self.read_chunk(number) is not None for number in range(first, last + 1))
 
     def write_at(self, position: int, data: bytes) -> None:
         """Overwrites bytes for a repair. Each affected chunk is encrypted again with a new nonce."""
@@ -171,7 +171,7 @@ class ChunkedFile:
             part, data = data[: len(old) - offset], data[len(old) - offset :]
             new = old[:offset] + part + old[offset + len(part) :]
             encoded = _encode_chunk(self._cipher, number, number * self._chunk, self._size, new)
-            self._file.write_at(self._chunk_position(number), encoded)
+            self._file.write_at(self._locate_chunk(number), encoded)
             self._last = number, new
             position += len(part)
 
@@ -189,14 +189,14 @@ class ChunkedFile:
 
     def _read(self, number: int) -> bytes:
         if self._last[0] != number:
-            chunk = self.chunk(number)
-            self._last = number, bytes(self._length(number)) if chunk is None else chunk
+            chunk = self.read_chunk(number)
+            self._last = number, bytes(self._compute_chunk_length(number)) if chunk is None else chunk
         return self._last[1]
 
-    def _length(self, number: int) -> int:
+    def _compute_chunk_length(self, number: int) -> int:
         return min(self._chunk, self._size - number * self._chunk)
 
-    def _chunk_position(self, number: int) -> int:
+    def _locate_chunk(self, number: int) -> int:
         return self._start + number * (_FRAME_BYTES + self._chunk)
 
 
@@ -261,7 +261,7 @@ class SegmentCipher:
 
         Decryption checks this name, so two files cannot be swapped unnoticed.
         """
-        return cipher_name(self._label, segment)
+        return format_cipher_name(self._label, segment)
 
     def wrap_file(self, segment: int, file: File) -> File:
         """Returns a decrypting view of `file` if it is a re-encrypted segment, and otherwise `file` itself."""
@@ -292,7 +292,7 @@ class SegmentCipher:
 
         Returns them unchanged if the segment is not encrypted.
         """
-        cipher = self._cipher(segment, file)
+        cipher = self._read_cipher(segment, file)
         if cipher is None or entries[0].kind is frames.EntryKind.SEALED:
             return entries  # a seal contains only its position and is checked at a start without the segment's key
         clear = [entry for entry in entries if entry.kind in _IN_CLEAR]
@@ -305,7 +305,7 @@ class SegmentCipher:
 
         Raises KeyMissingError, WrongKeyError or LogForeignError.
         """
-        cipher = self._load_cipher(segment, frame) if position == 0 else self._cipher(segment, file)
+        cipher = self._load_cipher(segment, frame) if position == 0 else self._read_cipher(segment, file)
         encrypted = frame.entries[-1] if frame.entries[-1].kind is frames.EntryKind.ENCRYPTED else None
         if cipher is None:
             return frame if encrypted is None else None
@@ -324,11 +324,11 @@ class SegmentCipher:
         """Removes the cached cipher of `segment`. Call it after the segment's file was replaced or deleted."""
         self._ciphers.pop(segment, None)
 
-    def _cipher(self, segment: int, file: File) -> file_cipher.FileCipher | None:
+    def _read_cipher(self, segment: int, file: File) -> file_cipher.FileCipher | None:
         if segment in self._ciphers:
             self._ciphers.move_to_end(segment)
             return self._ciphers[segment]
-        return self._load_cipher(segment, first_frame(file))
+        return self._load_cipher(segment, read_first_frame(file))
 
     def _load_cipher(self, segment: int, head: frames.Frame | None) -> file_cipher.FileCipher | None:
         header = decode_header(head)
@@ -365,16 +365,18 @@ def versions(data_dir: Path) -> Iterator[tuple[str, int]]:
         segments = sorted(directory.glob(f"*{frames.SUFFIX}"))
         for path in dict.fromkeys([*segments[:1], *segments[-2:]]):
             with contextlib.suppress(FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
-                if (frame := _first_frame_in(path)) is not None and frame.entries[0].kind is frames.EntryKind.SEGMENT:
+                if (frame := _read_first_frame_in(path)) is not None and frame.entries[
+                    0
+                ].kind is frames.EntryKind.SEGMENT:
                     yield str(path), msgspec.json.decode(frame.entries[0].data, type=_VersionHeader).format
 
 
-def _first_frame_in(path: Path) -> frames.Frame | None:
+def _read_first_frame_in(path: Path) -> frames.Frame | None:
     with path.open("rb") as file:  # a `Disk` would open it for writing
         if file.read(len(MAGIC)) != MAGIC:
             file.seek(0)
         head = file.read(frames.HEAD_BYTES)
-        data = head + file.read(max(0, frames.length_at(head) - len(head)))
+        data = head + file.read(max(0, frames.parse_length(head) - len(head)))
     try:
         return frames.decode(data)
     except KeyError as error:  # the checksum is right, so this is no damage

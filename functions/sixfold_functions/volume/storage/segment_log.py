@@ -43,7 +43,7 @@ class SegmentFiles:
             path = self._paths[segment] = self._directory / f"{segment:08d}{SUFFIX}"
         return path
 
-    def numbers(self) -> list[int]:
+    def list_numbers(self) -> list[int]:
         """Numbers of the existing segments, in order. Raises OSError."""
         stems = (name.removesuffix(SUFFIX) for name in self._disk.names(self._directory) if name.endswith(SUFFIX))
         return [int(stem) for stem in stems if stem.isdecimal()]
@@ -53,11 +53,11 @@ class SegmentFiles:
         self._bytes += size - self._sizes.get(segment, 0)
         self._sizes[segment] = size
 
-    def full_bytes(self, newest: int) -> int:
+    def count_full_bytes(self, newest: int) -> int:
         """Total size of all segments except the newest."""
         return self._bytes - self._sizes.get(newest, 0)
 
-    def bytes_between(self, first: int, newest: int) -> int:
+    def count_bytes_between(self, first: int, newest: int) -> int:
         """Returns the total size of the segments with numbers from `first` up to, but not including, `newest`."""
         return sum(self._sizes.get(segment, 0) for segment in range(first, newest))
 
@@ -66,7 +66,7 @@ class SegmentFiles:
 
         Yields each segment's number before deleting it, so that the caller can close the file.
         """
-        for segment in self.numbers():
+        for segment in self.list_numbers():
             if segment < first:
                 yield segment
                 self._disk.remove(self.path(segment))
@@ -131,18 +131,18 @@ class SegmentLog:
         `from_start=True`.
         """
         self._disk.make_directory(self._directory)
-        numbers = [number for number in self._segments.numbers() if number >= self.first]
+        numbers = [number for number in self._segments.list_numbers() if number >= self.first]
         end = self.first + len(numbers)
         if numbers != list(range(self.first, end)) or (self.first > 1 and not numbers):
             raise LogDamagedError(
                 f"{self._directory}: expected segments {self.first} to {max([self.first, *numbers])}, found "
-                f"{numbers}; a file is missing. {self._remedy()}"
+                f"{numbers}; a file is missing. {self._format_remedy()}"
             )
         self._last = end - 1
         if not numbers:
             self._start_segment()
             return
-        start = self.first if from_start else self._newest_checkpoint()
+        start = self.first if from_start else self._find_newest_checkpoint()
         for segment in range(self.first, start):
             self._check_sealed(segment)
         head = self._read_first_frame(start)
@@ -159,11 +159,11 @@ class SegmentLog:
     def _read_first_frame(self, segment: int) -> frames.Frame | None:
         """A segment's first frame; None if it is incomplete."""
         file = self._files.get(segment)
-        length = frames.length_at(disks.read_or_zeros(file, 0, frames.HEAD_BYTES))
+        length = frames.parse_length(disks.read_or_zeros(file, 0, frames.HEAD_BYTES))
         frame = frames.decode(disks.read_or_zeros(file, 0, length))
         return None if frame is None else self.cipher.decrypt(segment, file, 0, frame)
 
-    def _newest_checkpoint(self) -> int:
+    def _find_newest_checkpoint(self) -> int:
         """The newest segment with a checkpoint, or the first segment if there is none."""
         candidates = (
             segment for segment in range(self._last, self.first, -1) if self.read_checkpoint(segment) is not None
@@ -189,12 +189,12 @@ class SegmentLog:
         if following is None or following.sequence != self._sequence + 1:
             raise LogDamagedError(
                 f"{self.path(segment)}: ends with frame {self._sequence}, but the next file does not continue "
-                f"there, so the end of this file is missing. {self._remedy()}"
+                f"there, so the end of this file is missing. {self._format_remedy()}"
             )
 
     def _read_segment(self, segment: int) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         file = self._files.get(segment)
-        data = disks.read_file(file, self.path(segment), self._remedy())
+        data = disks.read_file(file, self.path(segment), self._format_remedy())
         self._segments.set_size(segment, len(data))
         position = 0
         while position < len(data):
@@ -220,7 +220,7 @@ class SegmentLog:
             raise LogDamagedError(
                 f"{path}: expected frame {self._sequence + 1} at byte {position}, found damaged "
                 f"bytes{f', and a valid frame again at byte {valid}' if valid is not None else ''}: the disk "
-                f"lost data that was fsynced. {self._remedy()}"
+                f"lost data that was fsynced. {self._format_remedy()}"
             )
         file = self._files.get(segment)
         try:
@@ -247,7 +247,7 @@ class SegmentLog:
         self._sync(file)
         self._sync_directory()  # the same applies to the name of the newest file
 
-    def _remedy(self) -> str:
+    def _format_remedy(self) -> str:
         return disks.repair_advice(self._directory, self._label)
 
     def _check_label(self, segment: int, frame: frames.Frame) -> None:
@@ -286,7 +286,7 @@ class SegmentLog:
         except OSError as error:
             raise self._write_error(error) from error
 
-    def next_location(self) -> FrameLocation:
+    def prepare_next_location(self) -> FrameLocation:
         """Returns where the next frame will be written. Starts a new segment file first if the current one is full."""
         file = self._files.get(self._last)
         if file.size() >= self._segment_bytes_max:
@@ -310,17 +310,17 @@ class SegmentLog:
         self._files.evict(segment)
         self.cipher.forget(segment)
 
-    def missing(self) -> list[int]:
+    def list_missing_segments(self) -> list[int]:
         """Segments whose files were deleted while the node runs.
 
         The node can still read such a file as long as it has it open.
         """
-        existing = set(self._segments.numbers())
+        existing = set(self._segments.list_numbers())
         return [segment for segment in range(self.first, self._last + 1) if segment not in existing]
 
     def has_orphan_segments(self) -> bool:
         """Whether a crash has left behind segment files that are older than the log's first segment."""
-        return any(number < self.first for number in self._segments.numbers())
+        return any(number < self.first for number in self._segments.list_numbers())
 
     def delete_before(self, first: int) -> None:
         """Deletes the segments with numbers below `first`. Raises LogFailedError if the disk operation fails."""
@@ -366,12 +366,12 @@ class SegmentLog:
     @property
     def size(self) -> int:
         """Total size of all segments in bytes."""
-        return self._segments.full_bytes(self._last) + self._files.get(self._last).size()
+        return self._segments.count_full_bytes(self._last) + self._files.get(self._last).size()
 
-    def size_from(self, location: FrameLocation) -> int:
+    def count_bytes_from(self, location: FrameLocation) -> int:
         """Returns the number of bytes from the position `location` to the end of the log."""
         return (
-            self._segments.bytes_between(location.segment, self._last)
+            self._segments.count_bytes_between(location.segment, self._last)
             + self.file(self._last).size()
             - location.position
         )
@@ -385,7 +385,7 @@ class SegmentLog:
         """Opens the file of `segment`. A re-encrypted file is decrypted while it is read. Raises OSError."""
         return self._files.get(segment)
 
-    def frame_at(self, location: FrameLocation) -> frames.Frame | None:
+    def read_frame_at(self, location: FrameLocation) -> frames.Frame | None:
         """The frame at `location`; None if it is damaged."""
         try:
             return self._read(location)
@@ -404,11 +404,11 @@ class SegmentLog:
         if location.segment < self.first:
             raise LogDamagedError(f"{self.path(location.segment)} was deleted")
         file = self._files.get(location.segment)
-        size = frames.length_at(disks.read_or_zeros(file, location.position, frames.HEAD_BYTES))
+        size = frames.parse_length(disks.read_or_zeros(file, location.position, frames.HEAD_BYTES))
         frame = frames.decode(disks.read_or_zeros(file, location.position, size)) if size else None
         if frame is None:
             raise LogDamagedError(
-                f"{self.path(location.segment)}: the frame at byte {location.position} is damaged. {self._remedy()}"
+                f"{self.path(location.segment)}: the frame at byte {location.position} is damaged. {self._format_remedy()}"
             )
         return self._decrypt(location, file, frame)
 
@@ -417,7 +417,7 @@ class SegmentLog:
         if decrypted is None:
             raise LogDamagedError(
                 f"{self.path(location.segment)}: the frame at byte {location.position} was not written there "
-                f"with this segment's key, so it was changed or moved. {self._remedy()}"
+                f"with this segment's key, so it was changed or moved. {self._format_remedy()}"
             )
         return decrypted
 

@@ -98,12 +98,12 @@ class SegmentRepair:
         self._decode = decode
         self._label = label
 
-    def batch_at(self, location: index.BatchLocation) -> VolumeRedoBatch | None:
+    def read_batch_at(self, location: index.BatchLocation) -> VolumeRedoBatch | None:
         """Returns the batch at the position `location` in the node's log; None if the batch is damaged or missing."""
-        frame = self.log.frame_at(location.frame)
-        return None if frame is None else self.batch(frame, location.entry)
+        frame = self.log.read_frame_at(location.frame)
+        return None if frame is None else self.decode_batch(frame, location.entry)
 
-    def batch(self, frame: frames.Frame, number: int) -> VolumeRedoBatch | None:
+    def decode_batch(self, frame: frames.Frame, number: int) -> VolumeRedoBatch | None:
         """Decodes entry `number` of `frame`. Returns None if it is not a batch."""
         if number >= len(frame.entries) or frame.entries[number].kind not in _BATCHES:
             return None
@@ -113,17 +113,17 @@ class SegmentRepair:
             return None
         return event if isinstance(event, VolumeRedoBatch) else None
 
-    def readable_frames(self) -> Iterator[tuple[FrameLocation, frames.Frame]]:
+    def iter_readable_frames(self) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         """Yields the frames of each segment, up to its first damage. Skips segments that are deleted meanwhile."""
         for segment in range(self.log.first, self.log.newest + 1):
             position, size = 0, self.log.file(segment).size() if segment >= self.log.first else 0
-            while position < size and (frame := self.log.frame_at(FrameLocation(segment, position))) is not None:
+            while position < size and (frame := self.log.read_frame_at(FrameLocation(segment, position))) is not None:
                 yield FrameLocation(segment, position), frame
                 position += frame.size
 
     # -- damaged batches-------------------------------------------------------------------------------------------
 
-    def missing_batches(self, damage: CorruptRange) -> Iterator[list[MissingBatch]]:
+    def iter_missing_batches(self, damage: CorruptRange) -> Iterator[list[MissingBatch]]:
         """Yields the batches that were stored in the damaged range, a few at a time, so that the caller can pause.
 
         Raises LogDamagedError if a row of the index is damaged, and RepairFailedError if no repair is possible.
@@ -132,7 +132,7 @@ class SegmentRepair:
         for start in range(self.rows.base, len(self.rows), _ROWS):
             missing = []
             for number in range(start, min(start + _ROWS, len(self.rows))):
-                row = self.rows.row(max(number, self.rows.base))
+                row = self.rows.try_read_row(max(number, self.rows.base))
                 if row is None:
                     raise disk.LogDamagedError(f"{self._label}: row {number} of the index is damaged")
                 if _is_within(row.location, damage):
@@ -156,8 +156,8 @@ class SegmentRepair:
         if missing.origins is not None:
             return (batch.backlink_epoch, batch.origin_epoch) == missing.origins
         before, after = self.rows.find_row(missing.first_lsn - 1), self.rows.find_row(missing.last_lsn + 1)
-        previous = self.batch_at(before.location) if before is not None else None
-        following = self.batch_at(after.location) if after is not None else None
+        previous = self.read_batch_at(before.location) if before is not None else None
+        following = self.read_batch_at(after.location) if after is not None else None
         return (
             reply.status.commit_lsn >= last_lsn
             and (previous is None or previous.origin_epoch == batch.backlink_epoch)
@@ -201,8 +201,8 @@ class SegmentRepair:
             location = FrameLocation(damage.segment, start)
             entries = [frames.seal(start)] if start == seal_at else self._build_entries(location, batches)
             spare_bytes = stop - start - len(self._encode_frame(location, sequence, entries))
-            count = min(fillers, max(spare_bytes, 0) // self._filler_bytes(location))
-            spare_bytes -= count * self._filler_bytes(location)
+            count = min(fillers, max(spare_bytes, 0) // self._compute_filler_bytes(location))
+            spare_bytes -= count * self._compute_filler_bytes(location)
             if spare_bytes < 0:
                 return None
             for number in range(count + 1):
@@ -215,7 +215,7 @@ class SegmentRepair:
             fillers -= count
         return data if not fillers and len(data) == damage.end - damage.start else None
 
-    def _filler_bytes(self, location: FrameLocation) -> int:
+    def _compute_filler_bytes(self, location: FrameLocation) -> int:
         return len(self._encode_frame(location, 0, [frames.FrameEntry(frames.EntryKind.LOST, -1, b"")]))
 
     def _build_entries(

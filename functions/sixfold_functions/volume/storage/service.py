@@ -63,7 +63,7 @@ class KeyService:
         self._node = node
         self._provider = provider
         self._clock = clock
-        self._rewriter = node.rewriter()
+        self._rewriter = node.create_rewriter()
         self._due = asyncio.Event()
         self._due.set()
         self._problem = ""
@@ -77,7 +77,7 @@ class KeyService:
         """
         self._rewriter.remove_temporary_files()
         keyring = self._node.keyring
-        if keyring.current is not None and self._node.segments()[-1].envelope is None:
+        if keyring.current is not None and self._node.list_segments()[-1].envelope is None:
             self._node.rotate(keyring.current, reencrypt=False)
 
     async def reply(self, request: VolumeKeysRequested) -> VolumeKeysReplied:
@@ -98,7 +98,7 @@ class KeyService:
         """Returns the data keys that the segments use, and what is left to re-encrypt."""
         current = self._node.keyring.current
         uses: dict[str, KeyUse] = {}
-        for segment_key in self._node.segments():
+        for segment_key in self._node.list_segments():
             name = segment_key.envelope.data_key_id if segment_key.envelope is not None else ""
             before = uses.get(name)
             uses[name] = KeyUse(
@@ -108,7 +108,7 @@ class KeyService:
                 bytes=segment_key.size + (before.bytes if before else 0),
                 current=name == (current.id if current is not None else ""),
             )
-        stale = self._rewriter.stale()
+        stale = self._rewriter.list_stale_segments()
         return VolumeKeysReplied(
             volume=self._node.acceptor.volume,
             node=self._node.acceptor.node,
@@ -127,7 +127,7 @@ class KeyService:
                     await self._due.wait()
             self._due.clear()
             self._problem = ""
-            if stale := self._rewriter.stale():
+            if stale := self._rewriter.list_stale_segments():
                 await self._rewrite(stale)
 
     async def _rewrite(self, stale: list[reencryption.SegmentKey]) -> None:
@@ -251,10 +251,10 @@ class StorageService:
             self._bus.assign([self._reads], start=LATEST) as reads,
         ):
             await reads.seek(self._reads, (await self._bus.offsets(self._reads)).end)
-            self._acknowledge(self._node.acceptor.acknowledgement())
+            self._acknowledge(self._node.acceptor.build_acknowledgement())
             if ready is not None:
                 ready()
-            self._log.info("node started", action="volume.node.started", position=start, **self._lsns())
+            self._log.info("node started", action="volume.node.started", position=start, **self._get_lsns())
             tasks = [
                 asyncio.create_task(work, name=name)
                 for name, work in (
@@ -279,9 +279,9 @@ class StorageService:
                 for task in tasks:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
-        self._log.info("node stopped", action="volume.node.stopped", **self._lsns())
+        self._log.info("node stopped", action="volume.node.stopped", **self._get_lsns())
 
-    def _lsns(self) -> dict[str, int]:
+    def _get_lsns(self) -> dict[str, int]:
         acceptor = self._node.acceptor
         return {"complete_lsn": acceptor.prefix.complete_lsn, "incarnation": acceptor.incarnation}
 
@@ -329,12 +329,12 @@ class StorageService:
         acknowledgement.
         """
         if not self._registered and self._has_writer_epoch():
-            await self._publish(self._record(self._node.acceptor.acknowledgement(), self._topics.membership))
+            await self._publish(self._record(self._node.acceptor.build_acknowledgement(), self._topics.membership))
             self._registered = True
 
     async def _consume(self, redo: Channel) -> None:
         while not self._node.acceptor.is_removed:
-            wait_s = clocks.until_tick_s(self._clock.monotonic(), topics.RECEIVE_S)
+            wait_s = clocks.compute_tick_delay_s(self._clock.monotonic(), topics.RECEIVE_S)
             for group in group_records(await topics.receive(redo, self._clock, wait_s=wait_s)):
                 self._ack = self._node.consume(group)  # replaces an older one that `_send_acks` has not sent yet
                 await self._register()
@@ -342,7 +342,7 @@ class StorageService:
         discovery.log_removed(self._log, self._node.acceptor.membership)
 
     async def _fetch(self, consumer: Consumer) -> list[Record]:
-        wait_s = clocks.until_tick_s(self._clock.monotonic(), topics.RECEIVE_S)
+        wait_s = clocks.compute_tick_delay_s(self._clock.monotonic(), topics.RECEIVE_S)
         try:
             fetched = await consumer.fetch(records_max=FETCH_RECORDS_MAX, wait_s=wait_s)
         except BusError as error:
@@ -402,7 +402,7 @@ class StorageService:
                     self._scrubber.request(request)
                 elif isinstance(request, VolumeReadRequested):
                     await self._node.shared.prepare(request)
-                    reply, free_bytes = self._node.handle_read(request), self._free_space.available_bytes()
+                    reply, free_bytes = self._node.handle_read(request), self._free_space.measure_available_bytes()
                     reply = msgspec.structs.replace(reply, damaged=self._scrubber.damaged, free_bytes=free_bytes)
                     await self._reply(reply, request.reply_partition)
                 else:
@@ -455,4 +455,4 @@ class StorageService:
             self._log.warning("a reply is too large to be published", action="volume.reply.dropped", error=str(error))
             if not reply.error:
                 text = f"node {reply.node} cannot send its reply: {error}; request fewer records"
-                await self._send_reply(node.error_reply(reply, text), partition)
+                await self._send_reply(node.build_error_reply(reply, text), partition)

@@ -43,7 +43,7 @@ def skip_to_peer_start(node: StorageNode, reply: VolumeReadReplied) -> VolumeNod
     to send, or None if nothing changed.
     """
     events, end = (
-        gossip.epoch_change_events(reply, gossip.summarize(node.acceptor, node.position)),
+        gossip.build_epoch_change_events(reply, gossip.summarize(node.acceptor, node.position)),
         gossip.get_log_floor(reply),
     )
     if events is None or end is None:
@@ -98,12 +98,12 @@ class StateSync:
         backoff = Backoff(RETRY_S, RETRY_S_MAX, rng=self._rng, jitter=(1.0, 2.0))
         due_at = self._clock.monotonic() + (0.0 if self._node.acceptor.joining else SYNC_DELAY_S)
         while True:
-            idle_s = clocks.until_tick_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
+            idle_s = clocks.compute_tick_delay_s(self._clock.monotonic(), IDLE_POLL_INTERVAL_S)
             await self._clock.sleep(
                 POLL_INTERVAL_S if self._is_missing_records() or self._needed_lsn or not has_checked else idle_s
             )
             summary, now = self._summarize_log(), self._clock.monotonic()
-            if summary.progress() != before.progress():
+            if summary.get_progress() != before.get_progress():
                 backoff.reset()
                 due_at = now + SYNC_DELAY_S
             is_missing = self._is_missing_records()

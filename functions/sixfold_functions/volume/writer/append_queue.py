@@ -124,7 +124,7 @@ class AppendQueue:
         """Makes all waiting and later appends fail. The first `error` counts."""
         if self.failure is None:
             self.failure = error
-        for append in self.sequencer.unfinished():
+        for append in self.sequencer.list_unfinished():
             if append.waiter is not None and not append.waiter.done():
                 append.waiter.set_exception(self.failure)
         self._has_capacity.set()
@@ -136,7 +136,7 @@ class AppendQueue:
 
     async def append(self, records: Sequence[bytes], *, timeout_s: float | None = None) -> AppendResult:
         """Appends `records` as one unit, and waits until they are durable. See `VolumeWriter.append`."""
-        if rejection := self._settings.limits.rejection_reason(records):
+        if rejection := self._settings.limits.find_rejection_reason(records):
             raise errors.VolumeLimitError(rejection)
         waiter: asyncio.Future[AppendResult] = self.loop.create_future()
         # Not `Append[Waiter](…)`: the subscript would take twice as long as everything else in this call.
@@ -170,7 +170,7 @@ class AppendQueue:
             await self._has_capacity.wait()
 
     def _is_full(self) -> bool:
-        count, size = self.sequencer.waiting()
+        count, size = self.sequencer.count_waiting()
         return count >= self._settings.waiting_max or size >= self._settings.waiting_bytes_max
 
     def signal_capacity(self) -> None:

@@ -60,7 +60,7 @@ class AppendRequests:
             )
             request = None
         if isinstance(request, VolumeAppendRequested) and request.volume == writer.volume:
-            rejection = writer.settings.limits.rejection_reason(request.records)
+            rejection = writer.settings.limits.find_rejection_reason(request.records)
             if request.expires_at_ms and clocks.now_ms(writer.clock) > request.expires_at_ms:
                 rejection = "the request reached the writer after its deadline; nothing was written"
             if rejection:

@@ -83,7 +83,7 @@ class MembershipManager:
         hint = self._view.membership
         await discovery.add_partitions(self._bus, self._volume, hint)
         self._on_membership(hint)
-        for record in await topics.last_records(self._bus, self._topics.acks, 2 * len(hint.placements)):
+        for record in await topics.read_last_records(self._bus, self._topics.acks, 2 * len(hint.placements)):
             event = topics.try_decode(self._registry, record)
             if isinstance(event, VolumeNodeAcknowledged):
                 self._recovery.newest_seen = max(self._recovery.newest_seen, event.epoch)
@@ -96,7 +96,7 @@ class MembershipManager:
         Returns True if a newer list was fetched. In that case, the caller must also start this writer's epoch on the
         nodes in the new list.
         """
-        for node in self._recovery.nodes_with_newer_membership():
+        for node in self._recovery.list_nodes_with_newer_membership():
             try:
                 event = (await self._client.request(node)).membership
             except (node_client.NodeUnavailableError, node_client.CorruptLogError, BusError):
@@ -122,7 +122,7 @@ class MembershipManager:
         """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
         self._on_membership(self._current.with_epoch(self._recovery.epoch))
         if self._current.version:
-            self._notify(reconfiguration.nodes_to_notify(self._current))
+            self._notify(reconfiguration.list_nodes_to_notify(self._current))
 
     # -- changes---------------------------------------------------------------------------------------------------
 
@@ -132,7 +132,7 @@ class MembershipManager:
 
     def check(self, now: float) -> None:
         """Sends the current membership to nodes that do not have it. Call it regularly."""
-        self._notify(self._notifier.due(self._tracker, now))
+        self._notify(self._notifier.poll_due_nodes(self._tracker, now))
 
     def _notify(self, nodes: list[str]) -> None:
         if nodes:
@@ -159,7 +159,7 @@ class MembershipManager:
         Once a write quorum has stored the new list of member nodes, that list is marked as committed, and the previous
         list no longer counts. Once the new node has caught up, the old node is removed.
         """
-        while (successor := reconfiguration.next_membership(self._tracker)) is not None:
+        while (successor := reconfiguration.plan_next_membership(self._tracker)) is not None:
             if successor.is_committed:
                 self._activate(successor)
                 await self._announce(successor)
@@ -199,7 +199,7 @@ class MembershipManager:
             self._activate(membership)
 
     def _activate(self, membership: Membership) -> None:
-        recipients = list(dict.fromkeys((*self._current.members, *reconfiguration.nodes_to_notify(membership))))
+        recipients = list(dict.fromkeys((*self._current.members, *reconfiguration.list_nodes_to_notify(membership))))
         for node, ack in self._tracker.acks.items():
             if node not in membership.members:
                 self._notifier.on_non_member_ack(ack)
@@ -219,7 +219,7 @@ class MembershipManager:
 
     async def follow(self) -> None:
         """Reads requests to replace nodes, until cancelled. Call it once the writer has taken over."""
-        topic_partition = discovery.partition(self._volume)
+        topic_partition = discovery.get_partition(self._volume)
         async with self._bus.assign([topic_partition]) as consumer:
             await consumer.seek(topic_partition, self._read_from)
             async for records in topics.follow(consumer, self._clock):

@@ -282,7 +282,7 @@ class RedoSender:
         All later records have a higher timestamp than this batch.
         """
         first_lsn, backlink_epoch = self._sequencer.last_lsn + 1, self._sequencer.backlink_epoch
-        timestamp_ms = self._sequencer.heartbeat_timestamp(clocks.now_ms(self._clock))
+        timestamp_ms = self._sequencer.issue_heartbeat_timestamp(clocks.now_ms(self._clock))
         return self.build_batch(sequencer.RedoBatch(first_lsn, backlink_epoch, [], [], [], 0, timestamp_ms))
 
     def from_memory(self, first_lsn: int, last_lsn: int) -> list[VolumeRedoBatch]:
@@ -290,7 +290,7 @@ class RedoSender:
 
         The writer keeps only batches that are not durable yet. The list is empty if `first_lsn` is older than those.
         """
-        if first_lsn < self._sequencer.window_first_lsn():
+        if first_lsn < self._sequencer.get_window_first_lsn():
             return []
         return [self.build_batch(batch) for batch in self._sequencer.window(first_lsn, last_lsn)]
 

@@ -47,7 +47,7 @@ class GapRepair:
 
     def check(self) -> None:
         """Starts the repairs that are due. Call it regularly."""
-        for action in self.plan.due(self._tracker.acks, self._clock.monotonic(), self._tasks.keys()):
+        for action in self.plan.poll_actions(self._tracker.acks, self._clock.monotonic(), self._tasks.keys()):
             task = asyncio.create_task(self._repair(action), name=f"volume-repair-{action.node}")
             self._tasks[action.node] = task
             task.add_done_callback(lambda _, node=action.node: self._tasks.pop(node, None))  # type: ignore[misc]
@@ -91,7 +91,7 @@ class GapRepair:
         """Notes which records the storage node that sent `ack` still lacks, so that they can be sent to it later."""
         self.plan.on_ack(ack, self._tracker.epoch, self._clock.monotonic())
 
-    def sources(self, lsn: int, exclude: str) -> Iterator[str]:
+    def iter_sources(self, lsn: int, exclude: str) -> Iterator[str]:
         """Yields the storage nodes that have the record at `lsn` in the current epoch, except the node named `exclude`.
 
         The node with the most records comes first.
@@ -102,7 +102,7 @@ class GapRepair:
                 yield ack.node
 
     async def _read_from_any_node(self, action: repair.RepairAction, lsn: int) -> list[VolumeRedoBatch]:
-        for source in self.sources(lsn, action.node):
+        for source in self.iter_sources(lsn, action.node):
             try:
                 if batches := await self.read(source, lsn, action.last_lsn):
                     return batches

@@ -103,7 +103,7 @@ class ReadPointRegistry:
     """Tells the writer which old records are still needed by readers and backups.
 
     The method `run` reads their reports and must run as a task. For each batch that it sends, the writer calls the
-    method `low_water` to get the lowest LSN that a reader needs.
+    method `compute_low_water` to get the lowest LSN that a reader needs.
     """
 
     def __init__(
@@ -169,9 +169,9 @@ class ReadPointRegistry:
             case VolumeReadPointReported():
                 self.points.update(event.reader, event.lsn, self._clock.monotonic())
 
-    def low_water(self, durable_lsn: int) -> int:
+    def compute_low_water(self, durable_lsn: int) -> int:
         """Returns the LSN below which no reader reads. Drops and logs readers that have stopped reporting."""
-        mark, expired = self.points.low_water(durable_lsn, self._clock.monotonic())
+        mark, expired = self.points.update_low_water(durable_lsn, self._clock.monotonic())
         for name in expired:
             structlog.get_logger().warning(
                 "reader stopped reporting; its read point is no longer kept",
@@ -182,12 +182,12 @@ class ReadPointRegistry:
             )
         return mark
 
-    def retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
+    def compute_retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
         """Returns two limits for deleting records: the last LSN that all backups have, and the last the user allows.
 
         The first limit is at most `low_water_lsn`, the LSN below which no reader reads.
         """
-        backup_lsn, expired = self.backups.backup_lsn(low_water_lsn, self._clock.monotonic())
+        backup_lsn, expired = self.backups.update_backup_lsn(low_water_lsn, self._clock.monotonic())
         for backup in expired:
             structlog.get_logger().warning(
                 "backup stopped reporting; records are no longer kept for it",
@@ -199,7 +199,7 @@ class ReadPointRegistry:
         return backup_lsn, self.backups.trimmed_lsn
 
     @contextlib.contextmanager
-    def reading(self, lsn: int) -> Iterator[int]:
+    def pin_lsn(self, lsn: int) -> Iterator[int]:
         """Keeps the state at `lsn` readable while the block runs, for a reader in the writer's process.
 
         `lsn` is usually the durable LSN. Raises ReadPointLostError if the volume no longer keeps that state.

@@ -21,7 +21,7 @@ JITTER_S = 6.0
 """Each writer waits up to this much longer, so that two seldom take over at the same time."""
 
 
-async def until_no_writer(bus: Bus, volume: str, *, clock: clocks.Clock, rng: random.Random) -> None:
+async def wait_until_no_writer(bus: Bus, volume: str, *, clock: clocks.Clock, rng: random.Random) -> None:
     """Waits until the volume seems to have no writer: no storage node has acknowledged for `WRITER_SILENT_S`.
 
     Returns at once if no node has ever acknowledged anything. Time in which the bus does not respond is not counted,

@@ -99,7 +99,7 @@ class Takeover:
         recovery = self.recovery
         epoch_start = recovery.epoch_start
         assert epoch_start is not None
-        self.sequencer.start(recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, recovery.clock_ms())
+        self.sequencer.start(recovery.epoch, epoch_start.durable_lsn, epoch_start.last_epoch, recovery.get_clock_ms())
         recovery.on_write_quorum()
         structlog.get_logger().bind(volume=self.volume).info(
             "the writer has taken over the volume",
@@ -147,7 +147,7 @@ async def recover_results(
     """
     source, last_lsn = epoch_start.source, epoch_start.durable_lsn
     announced_lsn, announced_offset = max(0, last_lsn - RESCAN_LSNS), 0
-    for record in await topics.last_records(bus, placement.topics(volume).durable, 1):
+    for record in await topics.read_last_records(bus, placement.topics(volume).durable, 1):
         event = topics.try_decode(registry, record)
         if isinstance(event, VolumeDurableAdvanced):
             announced_lsn, announced_offset = event.durable_lsn, event.append_offset
@@ -181,7 +181,7 @@ async def _read_batches(repairer: GapRepair, first_lsn: int, last_lsn: int) -> l
     records, raises the CompactedError of the node that has deleted the fewest.
     """
     compacted: node_client.CompactedError | None = None
-    for source in repairer.sources(first_lsn, exclude=""):
+    for source in repairer.iter_sources(first_lsn, exclude=""):
         try:
             return await repairer.read(source, first_lsn, last_lsn)
         except node_client.CompactedError as error:

@@ -26,7 +26,7 @@ from sixfold_functions.volume.protocol import placement, recovery, redo_codec
 from sixfold_functions.volume.protocol.epoch import TAG_BITS
 from sixfold_functions.volume.protocol.membership import Membership
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
-from sixfold_functions.volume.settings import IDLE_TICK_S, TICK_S, AppendResult, WriterSettings, writer_settings
+from sixfold_functions.volume.settings import IDLE_TICK_S, TICK_S, AppendResult, WriterSettings, read_writer_settings
 from sixfold_functions.volume.writer import (
     announcer,
     append_queue,
@@ -63,7 +63,7 @@ class VolumeWriter:
         self.volume = volume
         self.name = name
         self.clock = clock or clocks.SystemClock()
-        self.settings = settings or writer_settings()
+        self.settings = settings or read_writer_settings()
         self.topics = placement.topics(volume)
         self.queue = append_queue.AppendQueue(
             self.settings, clock=self.clock, send=self._send_gathered, quorum_lost_error=self._quorum_lost_error
@@ -92,7 +92,10 @@ class VolumeWriter:
         self.read_points = retention.ReadPointRegistry(
             bus, registry=registry, clock=self.clock, volume=volume, backup_wait_s=self.settings.backup_wait_s
         )
-        self.redo.low_water, self.redo.retention_limits = self.read_points.low_water, self.read_points.retention_limits
+        self.redo.low_water, self.redo.retention_limits = (
+            self.read_points.compute_low_water,
+            self.read_points.compute_retention_limits,
+        )
         self.client = node_client.NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
         self.announcer = announcer.Announcer(
             bus,
@@ -100,7 +103,7 @@ class VolumeWriter:
             topic=self.topics.durable,
             source=self.source,
             clock=self.clock,
-            state=self._announcement_state,
+            state=self._get_announcement_state,
             is_lsn_sent=lambda: self.redo.announced_lsn >= self.sequencer.durable_lsn,
         )
         self.repairer = repair.GapRepair(
@@ -196,7 +199,7 @@ class VolumeWriter:
 
     async def start(self) -> None:
         """Starts to take over the volume from earlier writers. To wait until that is done, call `wait_until_ready()`."""
-        await self.bus.create_topics(topics.specs(self.volume))
+        await self.bus.create_topics(topics.build_specs(self.volume))
         await self.client.__aenter__()
         await self.members.load()
         await self.channel.__aenter__()
@@ -277,7 +280,7 @@ class VolumeWriter:
                 if quiet_s >= (self.settings.idle_s if has_update else pause_s):
                     dropped_seen = dropped
                     self.redo.send(self.redo.build_heartbeat())
-                idle = not has_update and quiet_s >= self.settings.idle_s and not self.sequencer.unfinished()
+                idle = not has_update and quiet_s >= self.settings.idle_s and not self.sequencer.list_unfinished()
             self.changed.set()
 
     def _on_membership(self, current: Membership) -> None:
@@ -317,7 +320,7 @@ class VolumeWriter:
             [node for node, acked_at in self._acked_at.items() if acked_at >= since and node in self.tracker.acks],
             volume=self.volume,
             membership=self.recovery.membership,
-            joining=self.tracker.joining_nodes(),
+            joining=self.tracker.list_joining_nodes(),
             outcome=outcome,
             cause=self.sender.last_error,
         )
@@ -348,9 +351,9 @@ class VolumeWriter:
             # acknowledgements to expect.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-            lsn = self.sequencer.awaited_lsn()
-            count = max(1, self.tracker.expected_acks(lsn)) if lsn and self._is_established() else 1
-            wait_s = GATHER_S if count > 1 else clocks.until_tick_s(self.clock.monotonic(), topics.RECEIVE_S)
+            lsn = self.sequencer.get_awaited_lsn()
+            count = max(1, self.tracker.estimate_remaining_acks(lsn)) if lsn and self._is_established() else 1
+            wait_s = GATHER_S if count > 1 else clocks.compute_tick_delay_s(self.clock.monotonic(), topics.RECEIVE_S)
             for record in await topics.receive(self.channel, self.clock, wait_s=wait_s, count=count):
                 event = decode(record.value or b"") or topics.try_decode(self.registry, record)
                 if isinstance(event, VolumeNodeAcknowledged) and event.volume == self.volume:
@@ -397,7 +400,7 @@ class VolumeWriter:
         # After the next batch was sent. It usually carries the durable LSN, and then the announcer needs no timer.
         self.queue.loop.call_soon(self.announcer.on_durable)
 
-    def _announcement_state(self) -> tuple[int, int, int, int]:
-        offsets = (append.request.offset for append in self.sequencer.unfinished() if append.request is not None)
+    def _get_announcement_state(self) -> tuple[int, int, int, int]:
+        offsets = (append.request.offset for append in self.sequencer.list_unfinished() if append.request is not None)
         offset = next(offsets, self.replied_offset)
         return self.recovery.epoch, self.sequencer.durable_lsn, offset, self.redo.durable_at_ms

@@ -78,7 +78,7 @@ def acquire(directory: Path) -> FileLock | None:
     return lock
 
 
-def socket_path(directory: Path, name: str = "bus") -> Path:
+def get_socket_path(directory: Path, name: str = "bus") -> Path:
     """Returns the path of the Unix socket `name` of the log in `directory`.
 
     The default name is the socket on which the process that owns the log listens.

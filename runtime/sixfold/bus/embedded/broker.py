@@ -364,7 +364,7 @@ class Broker:
             protocol.DeleteTopic: self._delete_topic,
             protocol.AlterTopic: self._alter_topic,
             protocol.GetOffsets: self._get_offsets,
-            protocol.OffsetAt: self._offset_at,
+            protocol.OffsetAt: self._find_offset_at,
             protocol.GetCommitted: self._get_committed,
             protocol.GetState: self._get_state,
             protocol.ScanState: self._scan_state,
@@ -561,7 +561,7 @@ class Broker:
             raise UnknownTopicError("the topic was deleted; create it again")
         return log
 
-    def _offset_at(self, request: protocol.Call) -> protocol.Reply:
+    def _find_offset_at(self, request: protocol.Call) -> protocol.Reply:
         assert isinstance(request, protocol.OffsetAt)
         self._get_log(request.partition)
         return protocol.OffsetReply(
@@ -575,14 +575,14 @@ class Broker:
     def _get_state(self, request: protocol.Call) -> protocol.Reply:
         assert isinstance(request, protocol.GetState)
         value = self._group_offsets.get_state(request.group, request.table, request.partition, request.key)
-        return protocol.Rows(id=request.id, rows=[] if value is None else [(request.key, value)], more=False)
+        return protocol.Rows(id=request.id, rows=[] if value is None else [(request.key, value)], has_more=False)
 
     def _scan_state(self, request: protocol.Call) -> protocol.Reply:
         assert isinstance(request, protocol.ScanState)
-        rows, more = self._group_offsets.scan_state(
+        rows, has_more = self._group_offsets.scan_state(
             request.group, request.table, request.partition, request.after, _ROWS_BYTES_MAX
         )
-        return protocol.Rows(id=request.id, rows=rows, more=more)
+        return protocol.Rows(id=request.id, rows=rows, has_more=has_more)
 
 
 def _reject(session: Session, request: protocol.Request, error: errors.SixfoldError) -> None:

@@ -33,7 +33,7 @@ from sixfold import clock as clocks
 from sixfold import errors, platform
 from sixfold.bus import validation
 from sixfold.bus.base import BusError, NewRecord, Record, TopicPartition
-from sixfold.bus.embedded import Settings, consumer, protocol, record_batch, socket_path
+from sixfold.bus.embedded import Settings, consumer, get_socket_path, protocol, record_batch
 from sixfold.bus.embedded.client import TopicCache
 from sixfold.bus.embedded.connection import BrokerConnection
 
@@ -84,7 +84,7 @@ class Inbox:
             return
         self.close()
         with contextlib.suppress(OSError, BusError), contextlib.ExitStack() as cleanup:
-            self._path = inbox_path(self._directory, partition)
+            self._path = get_inbox_path(self._directory, partition)
             sock = cleanup.enter_context(_open_datagram_socket())
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * BATCH_BYTES_MAX)  # the default of macOS is 4 KiB
             self._path.unlink(missing_ok=True)
@@ -146,7 +146,7 @@ class Outbox:
         """Sends a datagram to the reader of `partition` without waiting. Returns whether the datagram was accepted."""
         try:
             if partition not in self._sockets:
-                address = os.fsencode(inbox_path(self._directory, partition))
+                address = os.fsencode(get_inbox_path(self._directory, partition))
                 self._sockets[partition] = _open_datagram_socket(), address
                 self._sockets[partition][0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * BATCH_BYTES_MAX)
             sock, address = self._sockets[partition]
@@ -160,9 +160,9 @@ class Outbox:
             self._sockets.popitem()[1][0].close()
 
 
-def inbox_path(directory: Path, partition: int) -> Path:
+def get_inbox_path(directory: Path, partition: int) -> Path:
     """Returns the path of the socket that receives the records of `partition`. Raises BusUnavailableError."""
-    return socket_path(directory, f"channel-{partition}")
+    return get_socket_path(directory, f"channel-{partition}")
 
 
 class EmbeddedChannel:
@@ -224,7 +224,7 @@ class EmbeddedChannel:
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
         start, end = await self._topic_cache.offsets(self._partition)
-        self._partition_id = await self._topic_cache.partition_id(self._partition)
+        self._partition_id = await self._topic_cache.get_partition_id(self._partition)
         offset = end if self._offset is None else self._offset
         self._next_offset = offset if start <= offset <= end else start
         self._consumer_id = self._connection.attach(self)
@@ -364,7 +364,7 @@ class EmbeddedChannel:
         self._wake_or_fetch()
 
     def _is_next(self, header: DatagramHeader) -> bool:
-        """Whether the batch with the header `header` is the next one in order, so that no earlier batch is missing.
+        """Whether the batch with `header` is the next one in order, so that no earlier batch is missing.
 
         Comparing offsets is not enough if the partition has several writers.
         """
@@ -375,7 +375,7 @@ class EmbeddedChannel:
         )
 
     def _enqueue_records(self, payload: bytes, offset: int) -> int:
-        """Decodes the records of a datagram and queues them for `receive`. Each one gets the offset `offset`.
+        """Decodes the records of a datagram and queues them for `receive`. Each one gets `offset`.
 
         Returns the number of records; 0 if the payload is damaged.
         """
@@ -464,7 +464,7 @@ class EmbeddedChannel:
             partition_ids = [topic.partitions[partition] for partition in partitions]
         else:  # it may have more partitions meanwhile
             partition_ids = [
-                await self._topic_cache.partition_id(TopicPartition(topic.spec.name, partition))
+                await self._topic_cache.get_partition_id(TopicPartition(topic.spec.name, partition))
                 for partition in partitions
             ]
         encoded, max_timestamp_ms, max_record_bytes = [], 0, 0
@@ -473,7 +473,7 @@ class EmbeddedChannel:
             encoded.append(record_batch.encode_record(record, timestamp_ms))
             size = len(encoded[-1])
             if size > topic.spec.record_bytes_max:  # the exact size, without the overhead of the encoding
-                size = validation.size_bytes(record.key, record.value, record.headers)
+                size = validation.compute_size_bytes(record.key, record.value, record.headers)
             max_timestamp_ms, max_record_bytes = max(max_timestamp_ms, timestamp_ms), max(max_record_bytes, size)
         if max_record_bytes > topic.spec.record_bytes_max:
             await self._topic_cache.refresh()  # its limit may have been raised meanwhile

@@ -39,7 +39,9 @@ class TopicCache:
         self._clock = clock
         self._topics: dict[str, protocol.Topic] = {}
         self._partitions_by_id: dict[int, TopicPartition] = {}
-        self._partition_for: Callable[[bytes, int], int] = functools.lru_cache(_KEYS_CACHED)(partitioner.partition_for)
+        self._partition_for: Callable[[bytes, int], int] = functools.lru_cache(_KEYS_CACHED)(
+            partitioner.select_partition
+        )
         self._refresh_task: asyncio.Task[None] | None = None
         """The next refresh, until it starts."""
         self._round_robin: dict[str, int] = {}
@@ -61,7 +63,7 @@ class TopicCache:
             raise validation.unknown_topic_error(name)
         return self._topics[name]
 
-    async def partition_id(self, partition: TopicPartition) -> int:
+    async def get_partition_id(self, partition: TopicPartition) -> int:
         """The id of a partition. Raises UnknownTopicError, and UsageError if the topic has no such partition."""
         topic = await self.get_topic(partition.topic)
         if partition.partition >= len(topic.partitions):  # it may have more partitions meanwhile
@@ -110,7 +112,7 @@ class TopicCache:
         """The readable offsets of a partition."""
 
         async def fetch_offsets() -> Offsets:
-            return (await self.fetch_ranges([await self.partition_id(partition)]))[0]
+            return (await self.fetch_ranges([await self.get_partition_id(partition)]))[0]
 
         return await self.retry_if_stale(fetch_offsets)
 
@@ -118,7 +120,7 @@ class TopicCache:
         """Returns the offset of the first record in `partition` whose timestamp is `timestamp_ms` or later."""
 
         async def fetch_offset() -> int:
-            request = protocol.OffsetAt(partition=await self.partition_id(partition), timestamp_ms=timestamp_ms)
+            request = protocol.OffsetAt(partition=await self.get_partition_id(partition), timestamp_ms=timestamp_ms)
             return (await self._connection.call(request, protocol.OffsetReply)).offset
 
         return await self.retry_if_stale(fetch_offset)
@@ -181,14 +183,14 @@ class TopicCache:
             select_partition=self._select_partition,
         )
         bases = await self._connection.write(
-            builder.batches(),
+            builder.to_batches(),
             consumer=consumer,
             group=group,
             state=state,
             offsets=list(offsets.items()) if offsets else None,
             keep_after_timeout=keep_after_timeout,
         )
-        return builder.positions(bases)
+        return builder.compute_positions(bases)
 
     def _select_partition(self, record: NewRecord, count: int) -> int:
         """Selects the partition of a record. Its topic has `count` partitions."""

@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold import errors, platform
 from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError, BusUnavailableError
-from sixfold.bus.embedded import Settings, acquire, protocol, socket_path
+from sixfold.bus.embedded import Settings, acquire, get_socket_path, protocol
 from sixfold.waits import Wait
 
 if TYPE_CHECKING:
@@ -500,7 +500,7 @@ class BrokerConnection:
 
     async def _handshake(self) -> _Connection:
         loop = asyncio.get_running_loop()
-        path = str(socket_path(self._directory))
+        path = str(get_socket_path(self._directory))
         _, connection = await loop.create_unix_connection(
             lambda: _Connection(self, self._settings.frame_bytes_max), path
         )

@@ -461,7 +461,7 @@ class BaseConsumer:
         return 0
 
     async def _get_commit_partition_id(self, partition: TopicPartition) -> int:
-        return await self._topic_cache.partition_id(partition)
+        return await self._topic_cache.get_partition_id(partition)
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         self._check_state(table, partition)
@@ -474,14 +474,14 @@ class BaseConsumer:
 
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
-        rows, more = list[tuple[bytes, bytes]](), True
-        while more:
+        rows, has_more = list[tuple[bytes, bytes]](), True
+        while has_more:
             request = protocol.ScanState(
                 group=self._group or "", table=table, partition=partition, after=rows[-1][0] if rows else None
             )
             reply = await self._connection.call(request, protocol.Rows)
             rows += reply.rows
-            more = reply.more
+            has_more = reply.has_more
         return rows
 
     def _check_state(self, table: str, partition: int) -> None:
@@ -560,7 +560,7 @@ class PinnedConsumer(BaseConsumer):
     async def __aenter__(self) -> Self:
         committed = {} if self._group is None else await self._topic_cache.committed(self._group)
         for partition in self._partitions:
-            partition_id = await self._topic_cache.partition_id(partition)
+            partition_id = await self._topic_cache.get_partition_id(partition)
             offset = committed.get(partition)
             if offset is None:
                 offset = await self._find_start_offset(partition)

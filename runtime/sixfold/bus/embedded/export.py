@@ -79,7 +79,7 @@ class Exports:
                     {partition_id: (topic_id, index) for index, partition_id in enumerate(topic.partitions)}
                 )
         positions = {
-            partition_id: request.positions.get(changes.position_key(*location), 0)
+            partition_id: request.positions.get(changes.format_position_key(*location), 0)
             for partition_id, location in locations.items()
         }
         if any(position > self._store.logs[partition_id].end for partition_id, position in positions.items()):

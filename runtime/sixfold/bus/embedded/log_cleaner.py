@@ -331,8 +331,8 @@ class LogCleaner:
             log.dirty_since_ms = now_ms  # left by an earlier owner; count from now
         clean = self._clean_bytes.get(log.id)
         if clean is None:
-            clean = self._clean_bytes[log.id] = self._store.bytes_between(log.id, log.start, log.clean)
-        dirty = self._store.bytes_between(log.id, log.clean, log.end)
+            clean = self._clean_bytes[log.id] = self._store.count_bytes_between(log.id, log.start, log.clean)
+        dirty = self._store.count_bytes_between(log.id, log.clean, log.end)
         is_old = now_ms - log.dirty_since_ms >= self._settings.dirty_age_max_ms
         return is_old or dirty >= self._settings.dirty_ratio_min * (clean + dirty)
 

@@ -375,7 +375,7 @@ class Committed(_Message, tag=27, kw_only=True):
 class Rows(_Message, tag=28, kw_only=True):
     id: int
     rows: list[tuple[bytes, bytes]]
-    more: bool
+    has_more: bool
 
 
 class Fetched(_Message, tag=29, kw_only=True):

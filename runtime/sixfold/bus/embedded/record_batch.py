@@ -129,7 +129,7 @@ class BatchBuilder:
             topic = topics[record.topic]
             record_bytes = size
             if size > topic.spec.record_bytes_max:  # the exact size, without the overhead of the encoding
-                record_bytes = validation.size_bytes(record.key, record.value, record.headers)
+                record_bytes = validation.compute_size_bytes(record.key, record.value, record.headers)
                 if record_bytes > topic.spec.record_bytes_max:
                     raise validation.record_too_large_error(topic.spec, record_bytes)
             if record.key is None and topic.spec.cleanup is Cleanup.COMPACT:
@@ -148,7 +148,7 @@ class BatchBuilder:
             if timestamp_ms > batch.newest:
                 batch.newest = timestamp_ms
 
-    def batches(self) -> list[protocol.Batch]:
+    def to_batches(self) -> list[protocol.Batch]:
         """Returns the encoded batches, ready to be sent to the broker."""
         return [
             protocol.Batch(
@@ -161,10 +161,10 @@ class BatchBuilder:
             for batch in self._batches
         ]
 
-    def positions(self, bases: Sequence[int]) -> list[Position]:
+    def compute_positions(self, bases: Sequence[int]) -> list[Position]:
         """Returns the topic, partition and offset of each record, in the order in which the constructor got them.
 
-        `bases` has the first offset that the broker gave to each batch, in the order of `batches()`.
+        `bases` has the first offset that the broker gave to each batch, in the order of `to_batches()`.
         """
         positions: list[Position] = [_NO_POSITION] * self._count
         for batch, base in zip(self._batches, bases, strict=True):

@@ -20,7 +20,7 @@ import uvloop
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError, BusUnavailableError
-from sixfold.bus.embedded import Settings, socket_path
+from sixfold.bus.embedded import Settings, get_socket_path
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store
@@ -107,7 +107,7 @@ class Server:
                 broker = Broker(store, self._settings, self._clock, loop=self._loop, stop=self._stopping.set)
             except (apsw.Error, msgspec.MsgspecError) as error:
                 raise BusError(f"{store.path} is damaged: {error}. Restore it from a copy") from error
-            path = socket_path(self._directory)
+            path = get_socket_path(self._directory)
             path.unlink(missing_ok=True)
             try:
                 server = await self._loop.create_unix_server(

@@ -506,11 +506,11 @@ class Store:
         log.clean, log.dirty_since_ms = end, 0
         self.execute("UPDATE partitions SET clean_offset = ? WHERE id = ?", (end, partition))
 
-    def bytes_between(self, partition: int, start: int, end: int) -> int:
+    def count_bytes_between(self, partition: int, start: int, end: int) -> int:
         """Returns the size in bytes of the batches from offset `start` up to, but not including, offset `end`."""
         first, _ = get_row_id_range(partition)
-        where = (first + start, first + end)
-        return int(self.execute("SELECT total(bytes) FROM batches WHERE position >= ? AND position < ?", where).get)
+        key_range = (first + start, first + end)
+        return int(self.execute("SELECT total(bytes) FROM batches WHERE position >= ? AND position < ?", key_range).get)
 
 
 def to_row_id(partition: int, offset: int) -> int:

@@ -190,7 +190,7 @@ class TopicAdmin:
                 for name, entry in descriptions.items()
             }
 
-    async def configs(self, names: Sequence[str]) -> dict[str, dict[str, str]]:
+    async def describe_configs(self, names: Sequence[str]) -> dict[str, dict[str, str]]:
         """Settings of topics by name."""
         if not names:
             return {}
@@ -213,7 +213,7 @@ class TopicAdmin:
             if self._clock.monotonic() >= deadline:
                 raise connection.unknown_topic_error(name)
             await self._clock.sleep(POLL_INTERVAL_S)
-        entries = (await self.configs([name])).get(name, {})
+        entries = (await self.describe_configs([name])).get(name, {})
         compacted = "compact" in entries.get("cleanup.policy", "")
         topic = TopicInfo(
             len(entry["partitions"]), topic_config.record_bytes_max(entries), compacted, self._clock.monotonic()
@@ -381,7 +381,7 @@ class TopicAdmin:
         descriptions = {
             name: entry for name, entry in (await self.describe(None)).items() if not topic_config.is_internal(name)
         }
-        entries = await self.configs(list(descriptions))
+        entries = await self.describe_configs(list(descriptions))
         return {
             name: topic_config.to_spec(
                 name, len(entry["partitions"]), len(entry["partitions"][0]["replicas"]), entries.get(name, {})

@@ -88,7 +88,7 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
         return
     send = connection.send
 
-    def guarded_send(request: Request, **options: Any) -> Any:
+    def send_guarded(request: Request, **options: Any) -> Any:
         if type(request) is MetadataRequest:
             request._allow_auto_topic_creation = False
         try:
@@ -99,7 +99,7 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
             connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
             raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
 
-    connection.send = guarded_send
+    connection.send = send_guarded
     connection.is_guarded = True
 
 

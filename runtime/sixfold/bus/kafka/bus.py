@@ -99,16 +99,18 @@ class KafkaBus:
                 return (await offsets.offsets_for_times(client, {partition: timestamp_ms}))[partition]
 
     async def create_tables(self, group: str, tables: Sequence[str], partitions: int) -> dict[str, int]:
-        names = {changelog.topic_name(group, table): table for table in tables}
+        names = {changelog.format_topic_name(group, table): table for table in tables}
         descriptions = await self._admin.describe(list(names))
-        await self._admin.create([changelog.topic_spec(name, partitions) for name in names if name not in descriptions])
+        await self._admin.create(
+            [changelog.build_topic_spec(name, partitions) for name in names if name not in descriptions]
+        )
         return {
             table: len(descriptions[name]["partitions"]) if name in descriptions else partitions
             for name, table in names.items()
         }
 
     async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        changelog_partition = TopicPartition(changelog.topic_name(group, table), partition)
+        changelog_partition = TopicPartition(changelog.format_topic_name(group, table), partition)
         descriptions = await self._admin.describe([changelog_partition.topic])
         if changelog_partition.topic not in descriptions or partition >= len(
             descriptions[changelog_partition.topic]["partitions"]

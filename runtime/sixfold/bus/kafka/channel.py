@@ -262,7 +262,7 @@ class Outbox:
 
     async def _check(self, record: NewRecord) -> None:
         topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
-        size = validation.size_bytes(record.key, record.value, record.headers)
+        size = validation.compute_size_bytes(record.key, record.value, record.headers)
         if size > topic.record_bytes_max:
             topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
         if size > topic.record_bytes_max:
@@ -288,7 +288,7 @@ class Outbox:
                 await self._clock.sleep(self._settings.retry_backoff_ms / 1000)
 
     async def _produce(self, partitions: Collection[TopicPartition], data: bytes) -> set[TopicPartition]:
-        """Sends the record batch `data` to the leaders of the partitions `partitions`.
+        """Sends the record batch `data` to the leaders of `partitions`.
 
         Returns the partitions that stored it.
         """
@@ -369,7 +369,7 @@ class Outbox:
             assert record.partition is not None
             partition = TopicPartition(record.topic, record.partition)
             if self._resend_count:
-                await self._clock.sleep(backoff.delay_s(self._resend_count))
+                await self._clock.sleep(backoff.compute_delay_s(self._resend_count))
             self._resend_count += 1
             self._brokers.forget(partition)
             reason = await self._brokers.open([partition])
@@ -385,7 +385,7 @@ class Outbox:
 
 
 class KafkaChannel:
-    """The `Channel` on Kafka: reads the partition `partition` and writes to any partition, with low delay.
+    """The `Channel` on Kafka: reads `partition` and writes to any partition, with low delay.
 
     Reading starts at `offset`, or at the end of the partition if `offset` is None.
     """

@@ -47,7 +47,7 @@ class ClientThread:
         running.wait()
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        """Runs the coroutine `coroutine` in the Kafka client's thread.
+        """Runs `coroutine` in the Kafka client's thread.
 
         Returns a future for the caller's event loop. Raises UsageError if the bus is not open.
         """
@@ -154,7 +154,7 @@ class ThreadedBus(_ThreadProxy):
         """
         return _ThreadProxy(self._thread, self._target.channel(partition, offset))
 
-    def in_thread(self, factory: Callable[[KafkaBus], T]) -> T:
+    def create_in_thread(self, factory: Callable[[KafkaBus], T]) -> T:
         """Calls `factory` with the bus. Returns a proxy that runs the result's async methods in the client's thread."""
         return cast("T", _ThreadProxy(self._thread, factory(self._target)))
 

@@ -434,12 +434,12 @@ class FetchTuner:
             self._consumers.remove(consumer)
             self._apply_limits()
 
-    def until_heartbeat_s(self, now_s: float) -> float:
+    def compute_heartbeat_delay_s(self, now_s: float) -> float:
         """Time until a consumer sends its next heartbeat."""
         interval_s = max(
             self._settings.heartbeat_s, min(HEARTBEAT_PER_CONSUMER_S * len(self._consumers), HEARTBEAT_MAX_S)
         )
-        return clocks.until_tick_s(now_s, interval_s)
+        return clocks.compute_tick_delay_s(now_s, interval_s)
 
     def _apply_limits(self) -> None:
         scaled_wait_ms = min(FETCH_WAIT_PER_CONSUMER_MS * len(self._consumers), FETCH_WAIT_MAX_MS)

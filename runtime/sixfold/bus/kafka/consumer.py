@@ -259,7 +259,7 @@ class KafkaConsumer:
         If none succeeds for the session timeout, the group assigns the partitions to other members.
         """
         clock = self._context.clock
-        await asyncio.sleep(self._context.fetch_tuner.until_heartbeat_s(clock.monotonic()))
+        await asyncio.sleep(self._context.fetch_tuner.compute_heartbeat_delay_s(clock.monotonic()))
         sent_s = clock.monotonic()
         is_alive = await send()
         if is_alive:
@@ -534,7 +534,7 @@ class KafkaConsumer:
     async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
         rows: list[tuple[bytes, bytes]] = []
-        while page := self._commit_coordinator.tables.page(table, partition, rows[-1][0] if rows else None):
+        while page := self._commit_coordinator.tables.read_page(table, partition, rows[-1][0] if rows else None):
             rows += page
             await asyncio.sleep(0)  # reading a large table must not delay heartbeats
         return rows

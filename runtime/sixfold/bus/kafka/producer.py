@@ -283,7 +283,7 @@ class KafkaProducer:
         self._round_robin: dict[str, int] = {}
         self._delivery_timeouts = DeliveryTimeouts(clock, self._check)
         self._closed = False
-        self._partition_for = functools.lru_cache(KEYS_CACHED)(partitioner.partition_for)
+        self._partition_for = functools.lru_cache(KEYS_CACHED)(partitioner.select_partition)
 
     async def close(self) -> None:
         """Flushes and closes the producers."""
@@ -308,7 +308,7 @@ class KafkaProducer:
             if record.partition is not None and record.partition >= topic.partitions:
                 topic = await self._admin.refresh(record.topic)  # it may have more partitions meanwhile
                 await self.refresh()
-            size = validation.size_bytes(record.key, record.value, record.headers)
+            size = validation.compute_size_bytes(record.key, record.value, record.headers)
             if size > topic.record_bytes_max:
                 topic = await self._admin.refresh(record.topic)  # its limit may have been raised meanwhile
             if size > topic.record_bytes_max:
@@ -331,7 +331,7 @@ class KafkaProducer:
         groups, start, total = [], 0, 0
         for index, (record, _) in enumerate(assigned if small else ()):
             if record.topic in small:
-                size = validation.size_bytes(record.key, record.value, record.headers)
+                size = validation.compute_size_bytes(record.key, record.value, record.headers)
                 size += FRAME_BYTES * (1 + len(record.headers))
                 if total and total + size > self._settings.small_batch_bytes:
                     groups.append(assigned[start:index])

@@ -97,7 +97,7 @@ def decode_produce_response(response: bytes) -> dict[int, int]:
 def encode_fetch_request(
     partition: TopicPartition, offset: int, *, wait_ms: int, bytes_min: int, bytes_max: int
 ) -> list[bytes]:
-    """Encodes a Fetch request for the partition `partition`. The broker responds as soon as it has `bytes_min` bytes."""
+    """Encodes a Fetch request for `partition`. The broker responds as soon as it has `bytes_min` bytes."""
     return [
         _FETCH.pack(-1, wait_ms, bytes_min, bytes_max, 0, 0, -1, 1),
         _encode_string(partition.topic),
@@ -130,7 +130,7 @@ def decode_fetch_response(response: bytes) -> FetchResponse:
 
 
 def decode_records(data: bytes, partition: TopicPartition, offset: int) -> tuple[list[Record], int]:
-    """Decodes the Kafka record batches in `data`, which come from the partition `partition`.
+    """Decodes the Kafka record batches in `data`, which come from `partition`.
 
     Returns the records from `offset` on, and the next offset to read. Raises ProtocolError if a batch is damaged.
     """

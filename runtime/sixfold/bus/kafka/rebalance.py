@@ -51,7 +51,7 @@ class TopicWatcher:
             self._watch_task = asyncio.create_task(self._watch(), name="watch topics")
 
     def remove(self, callback: _TopicCallback) -> None:
-        """Unregisters the callback `callback`. Does nothing if it is not registered."""
+        """Unregisters `callback`. Does nothing if it is not registered."""
         self._callbacks.pop(callback, None)
         if not self._callbacks and self._watch_task is not None:
             self._watch_task.cancel()

@@ -61,7 +61,7 @@ def parse_user_metadata(metadata: str) -> str:
 
 
 def encode_plain_metadata(text: str) -> str:
-    """Returns the offset metadata that stores the text `text` in a commit without a transaction.
+    """Returns the offset metadata that stores `text` in a commit without a transaction.
 
     Transactional commits mark their metadata with a prefix. If `text` happens to start with that prefix, a space is put
     before it.
@@ -69,7 +69,7 @@ def encode_plain_metadata(text: str) -> str:
     return f" {text}" if is_atomic(text) else text
 
 
-def transactional_id(group: str, partition: TopicPartition) -> str:
+def format_transactional_id(group: str, partition: TopicPartition) -> str:
     """The transactional id for an input partition of a group."""
     return f"sixfold:{group}:{partition.topic}:{partition.partition}"
 
@@ -97,7 +97,7 @@ class Transactions:
             await connection.find_reachable_brokers(self._bootstrap, self._settings.connect_timeout_s),
             self._settings,
             batch_bytes=self._settings.batch_bytes,
-            transactional_id=transactional_id(self._group, partition),
+            transactional_id=format_transactional_id(self._group, partition),
         )
         try:
             with connection.translate_errors(self._bootstrap, f"opening the transactions of {partition}"):
@@ -312,7 +312,7 @@ class CommitCoordinator:
             partition: offset for partition, offset in committed.items() if partition.topic not in recreated
         }
         starts = {
-            partition: max(valid_offsets.get(partition, 0), self.tables.applied_offset(self._source(partition)))
+            partition: max(valid_offsets.get(partition, 0), self.tables.get_applied_offset(self._to_source(partition)))
             for partition in partitions
         }
         for partition, start in starts.items():
@@ -352,7 +352,7 @@ class CommitCoordinator:
         probe_results = await _gather_all([probe(writer) for writer in writers.values()])
         return {log: offset for probed in probe_results for log, offset in probed.items()}
 
-    def _source(self, partition: TopicPartition) -> TopicPartition:
+    def _to_source(self, partition: TopicPartition) -> TopicPartition:
         return changelog.to_source(partition, self._topic_ids.get(partition.topic, topic_versions.NO_ID))
 
     def get_metadata(self, partition: TopicPartition) -> str:
@@ -394,7 +394,7 @@ class CommitCoordinator:
         validation.check_commit(state, offsets, metadata)
         takeover = self._takeovers
         writes = changelog.split_writes(
-            self._group, state, {self._source(partition): offset for partition, offset in offsets.items()}
+            self._group, state, {self._to_source(partition): offset for partition, offset in offsets.items()}
         )
         self._check_current(offsets)
         if writes:
@@ -503,7 +503,7 @@ class CommitCoordinator:
         last_offsets = await self._transactions.run(partitions, assigned, writes, *committing, now_ms)
         try:
             self.tables.apply_committed(
-                writes, last_offsets, {self._source(partition): offset for partition, offset in offsets.items()}
+                writes, last_offsets, {self._to_source(partition): offset for partition, offset in offsets.items()}
             )
         except BusUnavailableError:
             self._mark_outdated(offsets)

@@ -72,7 +72,7 @@ class Codec(Protocol):
         """Encodes the body of a response."""
         ...
 
-    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+    def encode_error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
         """Encodes the body of an error; `model` is None if the service is unknown."""
         ...
 
@@ -102,8 +102,8 @@ class Json11:
         """Encodes `result` as a JSON body. The body is empty for an operation without output, as at AWS."""
         return b"" if operation.output_shape is None else serializer.serialize_json(operation.output_shape, result)
 
-    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
-        """Encodes the error `error` as a JSON body."""
+    def encode_error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+        """Encodes `error` as a JSON body."""
         return serializer.serialize_json_error(error, model)
 
 
@@ -133,8 +133,8 @@ class Query:
         """Encodes `result` as an XML body."""
         return serializer.serialize_query(operation, result, request_id)
 
-    def error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
-        """Encodes the error `error` as an XML body."""
+    def encode_error(self, error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
+        """Encodes `error` as an XML body."""
         return serializer.serialize_query_error(error, model, status, request_id)
 
 
@@ -344,7 +344,7 @@ async def _read_body(request: Request, bytes_max: int) -> bytes:
 
 def _encode_error(codec: Codec, error: AwsError, model: ServiceModel | None, request_id: str) -> Response:
     status = service.get_status(error, model)
-    return _build_response(status, codec.media_type, codec.error(error, model, status, request_id), request_id)
+    return _build_response(status, codec.media_type, codec.encode_error(error, model, status, request_id), request_id)
 
 
 def _build_response(status: int, media_type: str, body: bytes, request_id: str) -> Response:

@@ -54,20 +54,20 @@ Reader = Callable[[Any, int], Any]
 def _get_reader(shape: Shape) -> Reader:
     """Returns a function that converts a JSON value to the Python type of botocore's `shape`. Cached."""
     if isinstance(shape, StructureShape):
-        return _structure_reader(shape)
+        return _build_structure_reader(shape)
     if isinstance(shape, ListShape):
         return lambda data, depth: [
             _get_reader(shape.member)(element, depth + 1) for element in _require_type(list, data, shape)
         ]
     if isinstance(shape, MapShape):
-        return _map_reader(shape)
+        return _build_map_reader(shape)
     read = _SCALARS[shape.type_name]
     if read is _read_string:
         return lambda data, depth: data if isinstance(data, str) else _read_string(data, shape)
     return lambda data, depth: read(data, shape)
 
 
-def _map_reader(shape: MapShape) -> Reader:
+def _build_map_reader(shape: MapShape) -> Reader:
     def read(data: Any, depth: int) -> dict[str, Any]:
         value = _get_reader(shape.value)
         return {
@@ -79,7 +79,7 @@ def _map_reader(shape: MapShape) -> Reader:
     return read
 
 
-def _structure_reader(shape: StructureShape) -> Reader:
+def _build_structure_reader(shape: StructureShape) -> Reader:
     members = shape.members
     readers: dict[str, Reader] = {}
     """Readers by member, created at first use, because a structure may contain itself."""

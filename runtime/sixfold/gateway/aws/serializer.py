@@ -28,7 +28,7 @@ def serialize_json(shape: StructureShape | None, result: Mapping[str, Any]) -> b
         return b"{}"
     # msgspec encodes bytes as base64, which the protocol requires.
     is_plain = result.keys() <= _get_plain_members(shape) and None not in result.values()
-    return msgspec.json.encode(result if is_plain else _json_structure(shape, result))
+    return msgspec.json.encode(result if is_plain else _to_json_structure(shape, result))
 
 
 @functools.cache
@@ -38,22 +38,22 @@ def _get_plain_members(shape: StructureShape) -> frozenset[str]:
     return frozenset(name for name, member in shape.members.items() if member.type_name in kinds)
 
 
-def _json_structure(shape: StructureShape, value: Mapping[str, Any]) -> dict[str, Any]:
+def _to_json_structure(shape: StructureShape, value: Mapping[str, Any]) -> dict[str, Any]:
     members = shape.members
     return {
-        name: _json_value(members[name], member_value)
+        name: _to_json_value(members[name], member_value)
         for name, member_value in value.items()
         if member_value is not None
     }
 
 
-def _json_value(shape: Shape, value: Any) -> Any:
+def _to_json_value(shape: Shape, value: Any) -> Any:
     if isinstance(shape, StructureShape):
-        return _json_structure(shape, value)
+        return _to_json_structure(shape, value)
     if isinstance(shape, ListShape):
-        return [_json_value(shape.member, element) for element in value]
+        return [_to_json_value(shape.member, element) for element in value]
     if isinstance(shape, MapShape):
-        return {key: _json_value(shape.value, member_value) for key, member_value in value.items()}
+        return {key: _to_json_value(shape.value, member_value) for key, member_value in value.items()}
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
     if shape.type_name == "timestamp":
@@ -69,7 +69,7 @@ def serialize_json_error(error: AwsError, model: ServiceModel | None) -> bytes:
     if error.message or shape is None:
         members[message_key] = error.message
     if shape is not None:
-        members.update(_json_structure(shape, error.members))
+        members.update(_to_json_structure(shape, error.members))
     return msgspec.json.encode(members)
 
 
@@ -90,7 +90,7 @@ def serialize_query(operation: OperationModel, result: Mapping[str, Any], reques
     inner = ""
     if shape is not None:
         wrapper = str(shape.serialization.get("resultWrapper", f"{name}Result"))
-        inner = f"<{wrapper}>{_xml_structure(shape, result)}</{wrapper}>"
+        inner = f"<{wrapper}>{_encode_xml_structure(shape, result)}</{wrapper}>"
     namespace = operation.service_model.metadata["xmlNamespace"]
     return (
         f'<{name}Response xmlns="{namespace}">{inner}'
@@ -101,7 +101,7 @@ def serialize_query(operation: OperationModel, result: Mapping[str, Any], reques
 def serialize_query_error(error: AwsError, model: ServiceModel | None, status: int, request_id: str) -> bytes:
     """Encodes an error of the query protocol."""
     shape = None if model is None else model.shape_for_error_code(error.code)
-    members_xml = "" if shape is None else _xml_structure(shape, error.members)
+    members_xml = "" if shape is None else _encode_xml_structure(shape, error.members)
     namespace = "" if model is None else f' xmlns="{model.metadata["xmlNamespace"]}"'
     return (
         f"<ErrorResponse{namespace}><Error><Type>{'Receiver' if status >= 500 else 'Sender'}</Type>"
@@ -110,49 +110,49 @@ def serialize_query_error(error: AwsError, model: ServiceModel | None, status: i
     ).encode()
 
 
-def _xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> str:
+def _encode_xml_structure(shape: StructureShape, value: Mapping[str, Any]) -> str:
     members = shape.members
     return "".join(
         part
         for name, member_value in value.items()
         if member_value is not None
-        for part in _xml_member(members[name], str(members[name].serialization.get("name", name)), member_value)
+        for part in _encode_xml_member(members[name], str(members[name].serialization.get("name", name)), member_value)
     )
 
 
-def _xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
+def _encode_xml_member(shape: Shape, name: str, value: Any) -> Iterator[str]:
     """Encodes one field of an AWS structure as XML. A flattened list becomes one element for each entry."""
     if isinstance(shape, ListShape) and shape.serialization.get("flattened"):
         tag = str(shape.member.serialization.get("name", name))
         for element in value:
-            yield f"<{tag}>{_xml_value(shape.member, element)}</{tag}>"
+            yield f"<{tag}>{_encode_xml_value(shape.member, element)}</{tag}>"
     elif isinstance(shape, MapShape) and shape.serialization.get("flattened"):
-        for entry in _xml_entries(shape, value):
+        for entry in _encode_xml_entries(shape, value):
             yield f"<{name}>{entry}</{name}>"
     else:
-        yield f"<{name}>{_xml_value(shape, value)}</{name}>"
+        yield f"<{name}>{_encode_xml_value(shape, value)}</{name}>"
 
 
-def _xml_entries(shape: MapShape, value: Mapping[str, Any]) -> Iterator[str]:
+def _encode_xml_entries(shape: MapShape, value: Mapping[str, Any]) -> Iterator[str]:
     key_name, value_name = (
         str(member_shape.serialization.get("name", name))
         for member_shape, name in ((shape.key, "key"), (shape.value, "value"))
     )
     for key, member_value in value.items():
         yield (
-            f"<{key_name}>{_xml_value(shape.key, key)}</{key_name}>"
-            f"<{value_name}>{_xml_value(shape.value, member_value)}</{value_name}>"
+            f"<{key_name}>{_encode_xml_value(shape.key, key)}</{key_name}>"
+            f"<{value_name}>{_encode_xml_value(shape.value, member_value)}</{value_name}>"
         )
 
 
-def _xml_value(shape: Shape, value: Any) -> str:
+def _encode_xml_value(shape: Shape, value: Any) -> str:
     if isinstance(shape, StructureShape):
-        return _xml_structure(shape, value)
+        return _encode_xml_structure(shape, value)
     if isinstance(shape, ListShape):
         name = str(shape.member.serialization.get("name", "member"))
-        return "".join(f"<{name}>{_xml_value(shape.member, element)}</{name}>" for element in value)
+        return "".join(f"<{name}>{_encode_xml_value(shape.member, element)}</{name}>" for element in value)
     if isinstance(shape, MapShape):
-        return "".join(f"<entry>{entry}</entry>" for entry in _xml_entries(shape, value))
+        return "".join(f"<entry>{entry}</entry>" for entry in _encode_xml_entries(shape, value))
     if shape.type_name == "blob":
         return base64.b64encode(value).decode("ascii")
     if shape.type_name == "timestamp":

@@ -105,7 +105,7 @@ async def test_nodes_delete_the_log_before_a_snapshot_and_replicas_and_new_backu
         async with open_snapshots(volume).replica(
             load=load, apply=lambda point: applied.extend(point.records)
         ) as replica:
-            await replica.reached(31, timeout_s=60.0)
+            await replica.wait_for_lsn(31, timeout_s=60.0)
         assert applied[:7] == [b"state", *[bytes(2_000)] * 5, b"later"]
 
         await open_snapshots(volume, str(tmp_path / "other")).save(30, chunks(b"state"))

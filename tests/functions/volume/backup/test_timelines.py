@@ -118,7 +118,7 @@ async def test_an_encrypted_volume_is_restored_when_its_services_start(
         for process in (None, new.process("verify")):
             [report] = await client.verify_volumes(str(store), process)
             assert (report.snapshots, report.findings) == (1, [])
-        backup.store.replace(snapshot.part_name(1), backup.store.read(snapshot.part_name(1))[:-1])
+        backup.store.replace(snapshot.format_part_name(1), backup.store.read(snapshot.format_part_name(1))[:-1])
         assert "is incomplete" in (await client.verify_volumes(str(store)))[0].findings[0].problem
 
 

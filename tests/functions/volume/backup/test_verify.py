@@ -36,34 +36,34 @@ def build_ack(
 
 def test_only_committed_batches_are_backed_up() -> None:
     stored = [events.batch(1, 2), events.batch(3, 5), events.batch(6, 6)]
-    assert [batch.last_lsn for batch in Tail().next_batches(stored, 5)] == [2, 5]
-    assert [batch.last_lsn for batch in Tail().next_batches(stored, 4)] == [2]
-    assert [batch.last_lsn for batch in Tail(2, E1).next_batches([stored[0], stored[2]], 6)] == []
+    assert [batch.last_lsn for batch in Tail().select_next_batches(stored, 5)] == [2, 5]
+    assert [batch.last_lsn for batch in Tail().select_next_batches(stored, 4)] == [2]
+    assert [batch.last_lsn for batch in Tail(2, E1).select_next_batches([stored[0], stored[2]], 6)] == []
 
 
 def test_another_history_under_the_same_name_is_noticed() -> None:
     with pytest.raises(chain.HistoryError, match="is of epoch 2"):
-        list(Tail(2, E2).next_batches([events.batch(3, 5)], 5))
+        list(Tail(2, E2).select_next_batches([events.batch(3, 5)], 5))
 
 
 def test_idle_time_is_confirmed_by_a_quorum_and_a_complete_node() -> None:
     level = [build_ack(node, 9, 1_000) for node in ("a1", "a2", "b1", "b2")]
-    assert chain.latest_idle_marker(level) == IdleMarker(999, 9)
-    assert chain.latest_idle_marker(level[:3]) is None
+    assert chain.find_latest_idle_marker(level) == IdleMarker(999, 9)
+    assert chain.find_latest_idle_marker(level[:3]) is None
     behind = [build_ack(node, 9, 400) for node in ("c1", "c2")]
-    assert chain.latest_idle_marker([*level[:3], *behind]) == IdleMarker(399, 9)
-    assert chain.latest_idle_marker([*level, build_ack("c2", 9, 10, epoch=E2)]) is None, "a newer epoch has begun"
+    assert chain.find_latest_idle_marker([*level[:3], *behind]) == IdleMarker(399, 9)
+    assert chain.find_latest_idle_marker([*level, build_ack("c2", 9, 10, epoch=E2)]) is None, "a newer epoch has begun"
 
 
 def test_during_a_replacement_idle_time_needs_a_quorum_of_each_set() -> None:
     replacing = INITIAL.start_replacement("a2")
     both = [build_ack(node, 9, 1_000) for node in ("a2", "a3", "b1", "b2")]
-    assert chain.latest_idle_marker(both, membership=replacing) is None
-    assert chain.latest_idle_marker([*both, build_ack("c1", 9, 700)], membership=replacing) == IdleMarker(699, 9)
+    assert chain.find_latest_idle_marker(both, membership=replacing) is None
+    assert chain.find_latest_idle_marker([*both, build_ack("c1", 9, 700)], membership=replacing) == IdleMarker(699, 9)
     newer = [msgspec.structs.replace(ack, membership_version=1) for ack in both]
     level = [*newer, build_ack("c1", 9, 1_000)]
-    assert chain.latest_idle_marker(level, membership=replacing) == IdleMarker(999, 9)
-    assert chain.latest_idle_marker(level) is None
+    assert chain.find_latest_idle_marker(level, membership=replacing) == IdleMarker(999, 9)
+    assert chain.find_latest_idle_marker(level) is None
 
 
 @pytest.mark.parametrize(
@@ -78,15 +78,15 @@ def test_during_a_replacement_idle_time_needs_a_quorum_of_each_set() -> None:
 )
 def test_a_node_that_may_miss_a_record_confirms_no_idle_time(ack: VolumeNodeAcknowledged) -> None:
     others = [build_ack(node, 9, 1_000, log_epoch=0) for node in ("a2", "b1", "b2", "c1")]
-    assert chain.latest_idle_marker([ack, *others]) is None
+    assert chain.find_latest_idle_marker([ack, *others]) is None
 
 
 def test_the_latest_restorable_time_covers_only_backed_up_records() -> None:
     object_chain = chain.build_chain([build_object(1, 10, ms=5_000)])
-    assert chain.latest_ms(object_chain, []) == 5_000
-    assert chain.latest_ms(object_chain, [IdleMarker(9_000, 10)]) == 9_000
-    assert chain.latest_ms(object_chain, [IdleMarker(9_000, 11)]) == 5_000
-    assert chain.latest_ms(chain.build_chain([]), []) == 0
+    assert chain.find_latest_ms(object_chain, []) == 5_000
+    assert chain.find_latest_ms(object_chain, [IdleMarker(9_000, 10)]) == 9_000
+    assert chain.find_latest_ms(object_chain, [IdleMarker(9_000, 11)]) == 5_000
+    assert chain.find_latest_ms(chain.build_chain([]), []) == 0
 
 
 def test_adjacent_objects_are_merged_after_their_window_ends() -> None:

@@ -24,7 +24,7 @@ def owner_pid(directory: Path) -> int | None:
     """Process that listens on the socket of the bus, or None."""
     with socket.socket(socket.AF_UNIX) as probe:
         try:
-            probe.connect(str(embedded.socket_path(directory)))
+            probe.connect(str(embedded.get_socket_path(directory)))
         except OSError:
             return None
         pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))

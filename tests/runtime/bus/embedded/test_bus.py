@@ -42,7 +42,7 @@ async def test_the_next_bus_takes_over_when_the_first_one_closes(directory: Path
         await first.__aexit__(None, None, None)
         assert set(await second.topics()) == {"t"}
         assert second.is_owner
-    assert not embedded.socket_path(directory).exists()
+    assert not embedded.get_socket_path(directory).exists()
 
 
 async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
@@ -78,14 +78,14 @@ async def test_a_long_path_has_its_socket_elsewhere(tmp_path: Path, monkeypatch:
     directory = tmp_path / ("long" * 30) / "bus"
     try:
         async with EmbeddedBus(directory, clock=CLOCK) as first, EmbeddedBus(directory, clock=CLOCK) as second:
-            path = embedded.socket_path(directory)
+            path = embedded.get_socket_path(directory)
             assert path.parent.parent == runtime
             assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
             await first.create_topics([TopicSpec(name="t")])
             assert set(await second.topics()) == {"t"}
         path.parent.chmod(0o777)
         with pytest.raises(BusUnavailableError, match="0700"):
-            embedded.socket_path(directory)
+            embedded.get_socket_path(directory)
     finally:
         path.parent.rmdir()
         runtime.rmdir()
@@ -114,7 +114,7 @@ async def test_an_owner_that_does_not_respond_is_reported(directory: Path) -> No
 )
 async def test_an_invalid_request_closes_only_its_own_connection(directory: Path, sent: bytes) -> None:
     async with EmbeddedBus(directory, clock=CLOCK) as bus:
-        reader, writer = await asyncio.open_unix_connection(str(embedded.socket_path(directory)))
+        reader, writer = await asyncio.open_unix_connection(str(embedded.get_socket_path(directory)))
         writer.write(sent)
         with contextlib.suppress(ConnectionResetError):
             assert await asyncio.wait_for(reader.read(), 10) == b""
@@ -125,7 +125,7 @@ async def test_an_invalid_request_closes_only_its_own_connection(directory: Path
 async def test_a_client_of_another_version_learns_the_version(directory: Path) -> None:
     async with EmbeddedBus(directory, clock=CLOCK):
         with socket.socket(socket.AF_UNIX) as client:
-            client.connect(str(embedded.socket_path(directory)))
+            client.connect(str(embedded.get_socket_path(directory)))
             client.sendall(protocol.encode(protocol.Hello(version=protocol.VERSION + 1)))
             response = await asyncio.to_thread(client.recv, 100)
             assert response == bytes(protocol.encode(protocol.Welcome(version=protocol.VERSION)))

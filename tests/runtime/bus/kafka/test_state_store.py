@@ -21,7 +21,7 @@ CLOCK = ManualClock(0)
 
 def read_rows(state_store: StateStore, partition: int = 0, page_size: int = 2) -> list[tuple[bytes, bytes]]:
     rows: list[tuple[bytes, bytes]] = []
-    while page := state_store.page("topic", partition, rows[-1][0] if rows else None, page_size):
+    while page := state_store.read_page("topic", partition, rows[-1][0] if rows else None, page_size):
         assert len(page) <= page_size
         rows += page
     return rows
@@ -31,7 +31,7 @@ def test_reflected_offsets_only_increase_until_a_copy_is_dropped(tmp_path: Path)
     with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as state_store:
         state_store.store("topic", 0, CHECKPOINT, {b"k": b"v"}, {"one": 5, "two": 1})
         state_store.store("topic", 0, Checkpoint(b"id", 9, 2), {}, {"one": 3, "two": 2})
-        assert state_store.applied_offset("topic", 0) == {"one": 5, "two": 2}
+        assert state_store.get_applied_offsets("topic", 0) == {"one": 5, "two": 2}
         assert state_store.find("topic", 0) == Checkpoint(b"id", 9, 2)
         state_store.drop("topic", 0)
         assert state_store.find("topic", 0) is None
@@ -39,7 +39,7 @@ def test_reflected_offsets_only_increase_until_a_copy_is_dropped(tmp_path: Path)
         while state_store.sweep(1):
             pass
         assert read_rows(state_store) == [(b"new", b"v")]
-        assert state_store.applied_offset("topic", 0) == {}
+        assert state_store.get_applied_offsets("topic", 0) == {}
 
 
 def test_each_member_has_its_own_file_and_reuses_abandoned_ones(tmp_path: Path) -> None:

@@ -72,7 +72,7 @@ async def roll_back(request: Request, *, deployment_id: str) -> DeploymentChange
     group = request.catalog.groups.get(bad.group_id)
     good = [
         deployment
-        for deployment in history.newest_first(bad.group_id)
+        for deployment in history.list_newest_first(bad.group_id)
         if deployment.status == model.SUCCEEDED
         and deployment.created_at_ms <= bad.created_at_ms
         and deployment.artifact != bad.artifact

@@ -51,12 +51,12 @@ async def put(request: Request, *, application: str, name: str, update: GroupUpd
     catalog.check_name("application", application)
     catalog.check_name("group", name)
     changes = []
-    owner = request.catalog.application(application)
+    owner = request.catalog.find_application(application)
     if owner is None:
         applications.check_application_limit(request)
         owner = catalog.new_application(application, str(uuid.uuid4()), request.now_s)
         changes.append(catalog.APPLICATIONS.put(owner.id, owner))
-    group = request.catalog.group(application, name)
+    group = request.catalog.find_group(application, name)
     if group is None:
         groups.check_group_limit(request, owner)
         group = catalog.new_group(owner.id, name, str(uuid.uuid4()))

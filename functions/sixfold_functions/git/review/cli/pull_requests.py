@@ -90,7 +90,7 @@ async def _find(connection: Remote, number: int | None) -> Json:
             )
         connection.repository = pull["repositoryName"]
         return pull
-    if not (branch := remote.current_branch()):
+    if not (branch := remote.read_current_branch()):
         raise errors.UsageError(
             "no branch is checked out here; give the number of a pull request from `sixfold pr list`"
         )
@@ -247,7 +247,7 @@ async def create(
     Example:  sixfold pr create --title "Add a search box"
     """
     async with remote.connect(ctx, url, repository) as connection:
-        name, branch = connection.require_repository(), source or remote.current_branch()
+        name, branch = connection.require_repository(), source or remote.read_current_branch()
         if not branch:
             raise errors.UsageError("no branch is checked out here; name one with --from BRANCH")
         newest_commit = (

@@ -148,10 +148,10 @@ async def connect(ctx: typer.Context, url: str | None, repository: str | None) -
     """
     import httpx  # slow, and `--help` does not need it
 
-    data_dir = base.settings(ctx).data_dir
+    data_dir = base.get_settings(ctx).data_dir
     local_url = None
     with contextlib.suppress(OSError):  # a team member may be unable to read the data directory
-        local_url = system_file.gateway_url(data_dir)
+        local_url = system_file.read_gateway_url(data_dir)
     origin_url, origin_repository = _find_origin()
     default_url = (local_url or origin_url) if repository else (origin_url or local_url)
     gateway_url = (url or default_url or "").rstrip("/")
@@ -183,7 +183,7 @@ def run_git(*arguments: str) -> str:
     return "" if completed.returncode else completed.stdout.decode(errors="replace").strip()
 
 
-def current_branch() -> str:
+def read_current_branch() -> str:
     """Returns the short name of the branch that is checked out; empty if there is none."""
     return run_git("branch", "--show-current")
 
@@ -197,7 +197,7 @@ def _find_origin() -> tuple[str, str]:
     remotes = [(row[0], match) for row in rows if (match := _CLONE_URL.fullmatch(row[-1]))]
     if not remotes:
         return "", ""
-    preferred = run_git("config", f"branch.{current_branch()}.remote") if len(remotes) > 1 else ""
+    preferred = run_git("config", f"branch.{read_current_branch()}.remote") if len(remotes) > 1 else ""
     _, match = min(remotes, key=lambda remote: (not remote[1][1], remote[0] != f"remote.{preferred}.url"))
     return (match[1] or "") + (match[2] or ""), match[3]
 

@@ -129,7 +129,7 @@ class KafkaExporter:
         now_s = self._context.clock.monotonic()
         if now_s - self._settings_s < SETTINGS_REFRESH_S:
             return
-        configs = await self._context.admin.configs(list(self._versions))
+        configs = await self._context.admin.describe_configs(list(self._versions))
         for name in self._versions.keys() - configs.keys():
             raise BusError(f"cannot read the settings of topic {name!r}; allow DescribeConfigs and Read for it")
         self._specs = {
@@ -146,7 +146,7 @@ class KafkaExporter:
         for partition in partitions:
             first = max(
                 self._starts[partition],
-                positions.get(changes.position_key(ids[partition.topic], partition.partition), 0),
+                positions.get(changes.format_position_key(ids[partition.topic], partition.partition), 0),
             )
             reads[partition] = _ReadRange(first, first)
         self._remaining_bytes = changes.PAGE_BYTES

@@ -297,7 +297,7 @@ class _PartitionWriter:
                 await self._append(run)
         await self._fill(end, timestamp_ms, aborts=True)
 
-    def _step(self) -> asyncio.Timeout:
+    def _limit_step_time(self) -> asyncio.Timeout:
         self._progress(
             f"topic {self._partition.topic}, partition {self._partition.partition}, offset {self._next_offset:,}"
         )
@@ -319,7 +319,7 @@ class _PartitionWriter:
         topic, index = self._partition
         assigned = [(NewRecord(topic, value, key, headers, index, ms), index) for _, (key, value, ms, headers) in run]
         sender = await self._producers.get(transactional=False)
-        async with self._step():
+        async with self._limit_step_time():
             positions = await producer.append(sender, assigned, 0)
         self._advance(positions[-1].offset - len(run) + 1, len(run))
 
@@ -331,7 +331,7 @@ class _PartitionWriter:
         """
         while (count := until - self._next_offset) > 0:
             sender = await self._producers.get(transactional=True)
-            async with self._step():
+            async with self._limit_step_time():
                 if self._fillers is None:
                     await sender.begin_transaction()
                     self._fillers = 0

@@ -24,7 +24,7 @@ reflect."""
 _LEGAL = re.compile(r"[A-Za-z0-9._-]{1,180}")
 
 
-def group_prefix(group: str) -> str:
+def format_group_prefix(group: str) -> str:
     """Returns how the names of a consumer group's changelog topics start.
 
     This is the group's name and a dot. A name that is not valid in a topic name is replaced by its hash.
@@ -34,20 +34,20 @@ def group_prefix(group: str) -> str:
     return f"group-{hashlib.blake2s(group.encode(), digest_size=16).hexdigest()}."
 
 
-def topic_name(group: str, table: str) -> str:
+def format_topic_name(group: str, table: str) -> str:
     """The changelog topic of a table. Raises UsageError for names that are invalid on Kafka."""
     validation.check_table_name(table)
-    return f"{group_prefix(group)}{table}{topic_config.CHANGELOG_SUFFIX}"
+    return f"{format_group_prefix(group)}{table}{topic_config.CHANGELOG_SUFFIX}"
 
 
-def topic_spec(name: str, partitions: int) -> TopicSpec:
+def build_topic_spec(name: str, partitions: int) -> TopicSpec:
     """Settings of a changelog: the newest record of each key is kept forever."""
     return TopicSpec(name=name, partitions=partitions, cleanup=Cleanup.COMPACT, retention_ms=None)
 
 
 def parse_table_name(group: str, topic: str) -> str | None:
     """The table whose changelog is `topic`; None if it does not belong to this group."""
-    prefix = group_prefix(group)
+    prefix = format_group_prefix(group)
     if not (topic.startswith(prefix) and topic.endswith(topic_config.CHANGELOG_SUFFIX)):
         return None
     name = topic[len(prefix) : -len(topic_config.CHANGELOG_SUFFIX)]
@@ -96,12 +96,12 @@ def split_writes(group: str, state: State, offsets: Mapping[TopicPartition, int]
             # Select a row that stays: compaction deletes tombstones after a while, but keeps the newest record of other
             # keys.
             carrier = next((key for key, value in rows.items() if value is not None), next(iter(rows)))
-            log = TopicPartition(topic_name(group, table), index)
+            log = TopicPartition(format_topic_name(group, table), index)
             writes.append(ChangelogWrite(table, log, rows, headers[index], carrier))
     return writes
 
 
-def applied_offsets(headers: Iterable[Header]) -> dict[str, int]:
+def parse_applied_offsets(headers: Iterable[Header]) -> dict[str, int]:
     """Reads from a changelog record's headers how far the input was processed when the record was written.
 
     Returns the next offset to read for each input topic. The topic names end with `#` and a part of the topic id.

@@ -192,7 +192,7 @@ class Restorer:
     ) -> None:
         applied_offsets: dict[str, int] = {}
         for record in records:
-            for topic, offset in changelog.applied_offsets(record.headers).items():
+            for topic, offset in changelog.parse_applied_offsets(record.headers).items():
                 applied_offsets[topic] = max(offset, applied_offsets.get(topic, 0))
         checkpoint = store.Checkpoint(span.topic_id, reader.position(log), span.synced_ms)
         self._store.store(*log, checkpoint, {record.key or b"": record.value for record in records}, applied_offsets)

@@ -79,7 +79,7 @@ class ReplicaRows:
                     transaction.delete(lmdb_key, db=self._database)
                 continue
             if lmdb_key not in entries:
-                entries[lmdb_key] = self._entry(transaction, lmdb_key)
+                entries[lmdb_key] = self._read_entry(transaction, lmdb_key)
             if value is None:
                 entries[lmdb_key].pop(key[KEY_PREFIX_BYTES:], None)
             else:
@@ -91,14 +91,14 @@ class ReplicaRows:
             else:
                 transaction.delete(lmdb_key, db=self._database)
 
-    def page(self, transaction: Any, prefix: bytes, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
+    def read_page(self, transaction: Any, prefix: bytes, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
         """Returns up to `count` rows of a table replica, sorted by key. Only keys greater than `after` are included.
 
         `prefix` is the key prefix that identifies the replica.
         """
         page_rows: list[tuple[bytes, bytes]] = []
         with self.cursor(transaction) as cursor:
-            for lmdb_key, value in self._entries(cursor, prefix, (after or b"")[:KEY_PREFIX_BYTES]):
+            for lmdb_key, value in self._iter_entries(cursor, prefix, (after or b"")[:KEY_PREFIX_BYTES]):
                 key = lmdb_key[self._prefix_bytes :]
                 rows = [(key, value)]
                 if len(key) == KEY_PREFIX_BYTES:
@@ -117,13 +117,13 @@ class ReplicaRows:
                 cursor.delete()
         return True
 
-    def _entries(self, cursor: Any, prefix: bytes, start_key: bytes) -> Iterator[tuple[bytes, bytes]]:
-        more = cursor.set_range(prefix + start_key)
-        while more and (lmdb_key := cursor.key()).startswith(prefix):
+    def _iter_entries(self, cursor: Any, prefix: bytes, start_key: bytes) -> Iterator[tuple[bytes, bytes]]:
+        has_row = cursor.set_range(prefix + start_key)
+        while has_row and (lmdb_key := cursor.key()).startswith(prefix):
             yield lmdb_key, cursor.value()
-            more = cursor.next()
+            has_row = cursor.next()
 
-    def _entry(self, transaction: Any, lmdb_key: bytes) -> dict[bytes, bytes]:
+    def _read_entry(self, transaction: Any, lmdb_key: bytes) -> dict[bytes, bytes]:
         return _unpack_entry(transaction.get(lmdb_key, b"", db=self._database))
 
     def cursor(self, transaction: Any) -> Any:
@@ -214,7 +214,7 @@ def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
     with the replica's number, `number_bytes` long. Raises OSError, and lmdb.Error if the disk rejects a write.
     """
     try:
-        boot_id = platform.boot_id().decode().strip()
+        boot_id = platform.read_boot_id().decode().strip()
     except platform.UnsupportedPlatformError:
         boot_id = str(uuid.uuid4())  # a reboot cannot be ruled out, so the file is never reused
     written_by = f"{_FORMAT} {boot_id}".encode()
@@ -352,7 +352,7 @@ class StateStore:
 
     def drop(self, topic: str, partition: int) -> None:
         """Discards the local replica of a partition. The method `sweep` deletes its rows later."""
-        with self._writing() as file:
+        with self._open_write_transaction() as file:
             replica = self.get_partition(topic, partition)
             if replica.number is not None:
                 file.transaction.put(replica.number, b"", db=file.dropped)
@@ -403,14 +403,14 @@ class StateStore:
                 replica = self._partitions[topic, partition] = PartitionStore(self, number)
             return replica
 
-    def page(self, topic: str, partition: int, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
+    def read_page(self, topic: str, partition: int, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
         """Up to `count` rows with keys above `after`, sorted by key."""
         self._write()
         with self._translate_errors():
             number = self.get_partition(topic, partition).number
-            return [] if number is None else self.file.rows.page(self.file.transaction, number, after, count)
+            return [] if number is None else self.file.rows.read_page(self.file.transaction, number, after, count)
 
-    def applied_offset(self, topic: str, partition: int) -> dict[str, int]:
+    def get_applied_offsets(self, topic: str, partition: int) -> dict[str, int]:
         """Returns how far the local replica of a changelog partition has got in each input topic of the function.
 
         The result maps each input topic to the offset after the last record whose table changes are in the replica.
@@ -421,15 +421,15 @@ class StateStore:
             number = self.get_partition(topic, partition).number
             if number is not None:
                 with self.file.transaction.cursor(db=self.file.reflected) as cursor:
-                    more = cursor.set_range(number)
-                    while more and cursor.key().startswith(number):
+                    has_row = cursor.set_range(number)
+                    while has_row and cursor.key().startswith(number):
                         offsets[cursor.key()[_NUMBER.size :].decode()] = _OFFSET.unpack(cursor.value())[0]
-                        more = cursor.next()
+                        has_row = cursor.next()
         return offsets
 
     def sweep(self, count: int) -> bool:
         """Deletes about `count` rows of local table replicas that were discarded. Returns whether more may be left."""
-        with self._writing() as file, file.transaction.cursor(db=file.dropped) as dropped:
+        with self._open_write_transaction() as file, file.transaction.cursor(db=file.dropped) as dropped:
             if not dropped.first():
                 return False
             number = dropped.key()
@@ -443,11 +443,11 @@ class StateStore:
     def _write(self) -> None:
         """Writes buffered changes to the file."""
         if any(replica.checkpoint is not None for replica in self._partitions.values()):
-            with self._writing():
+            with self._open_write_transaction():
                 pass
 
     @contextlib.contextmanager
-    def _writing(self) -> Iterator[LmdbFile]:
+    def _open_write_transaction(self) -> Iterator[LmdbFile]:
         """Writes the buffered changes and runs the `with` block, in one LMDB transaction.
 
         If the transaction fails, the buffered changes are lost.

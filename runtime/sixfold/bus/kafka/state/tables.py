@@ -50,7 +50,7 @@ class Tables:
         self._admin = admin
         self._clock = clock
         self._settings = settings
-        self._store = store.StateStore(data_dir, changelog.group_prefix(group), clock)
+        self._store = store.StateStore(data_dir, changelog.format_group_prefix(group), clock)
         self.restorer = Restorer(group, bus, admin, reader, clock, settings, self._store)
         self._replicas: dict[tuple[str, int], _OwnedReplica] = {}
         self._losses = 0
@@ -69,13 +69,13 @@ class Tables:
         replica = self._get_readable(table, partition)
         return replica.partition_store if replica else None
 
-    def page(self, table: str, partition: int, after: bytes | None) -> list[tuple[bytes, bytes]]:
+    def read_page(self, table: str, partition: int, after: bytes | None) -> list[tuple[bytes, bytes]]:
         """Returns the next rows of a table's partition with keys above `after`, sorted by key; empty at the end.
 
         Raises BusUnavailableError if the local replica is invalid after a failed disk write.
         """
         replica = self._get_readable(table, partition)
-        return self._store.page(replica.topic, partition, after, BATCH_ROWS) if replica else []
+        return self._store.read_page(replica.topic, partition, after, BATCH_ROWS) if replica else []
 
     def _get_readable(self, table: str, partition: int) -> _OwnedReplica | None:
         if self._store.losses != self._losses:
@@ -85,7 +85,7 @@ class Tables:
             )
         return self._replicas.get((table, partition))
 
-    def applied_offset(self, source: TopicPartition) -> int:
+    def get_applied_offset(self, source: TopicPartition) -> int:
         """Returns the offset up to which the input partition `source` has been applied to the tables; 0 if unknown.
 
         This is the offset after the last applied record.
@@ -126,7 +126,7 @@ class Tables:
     def _advance_applied_offsets(self, index: int, applied_offsets: Mapping[str, int]) -> None:
         for topic, offset in applied_offsets.items():
             partition = TopicPartition(topic, index)
-            self._applied_offsets[partition] = max(offset, self.applied_offset(partition))
+            self._applied_offsets[partition] = max(offset, self.get_applied_offset(partition))
 
     async def prepare(self, writes: Sequence[changelog.ChangelogWrite], offsets: Mapping[TopicPartition, int]) -> None:
         """Ensures that the changelog topics can store the table rows in `writes`.
@@ -140,10 +140,12 @@ class Tables:
         await self._ensure_changelogs(needed, offsets)
         for write in writes:
             limit = (await self._admin.find(write.log.topic)).record_bytes_max
-            available_bytes = limit - validation.size_bytes(None, None, write.headers)
+            available_bytes = limit - validation.compute_size_bytes(None, None, write.headers)
             # Usually a changelog accepts every row that a commit may contain, and that limit was already checked.
             size = (
-                validation.oversized_row_bytes(write.rows, available_bytes) if available_bytes < ROW_BYTES_MAX else None
+                validation.find_oversized_row_bytes(write.rows, available_bytes)
+                if available_bytes < ROW_BYTES_MAX
+                else None
             )
             if size is not None:
                 raise RecordTooLargeError(
@@ -165,7 +167,7 @@ class Tables:
             raise connection.unknown_topic_error(name)
         count = max(len(descriptions[name]["partitions"]) for name in inputs)
         for name in undersized:
-            spec = changelog.topic_spec(name, count)
+            spec = changelog.build_topic_spec(name, count)
             if name not in descriptions:
                 await self._admin.create([spec])
             elif len(descriptions[name]["partitions"]) < needed[name]:
@@ -202,7 +204,7 @@ class Tables:
             self._replicas[table, log.partition] = _OwnedReplica(
                 log.topic, spans[log].topic_id, self._store.get_partition(*log)
             )
-            self._advance_applied_offsets(log.partition, self._store.applied_offset(*log))
+            self._advance_applied_offsets(log.partition, self._store.get_applied_offsets(*log))
         if logs:
             await self.restorer.sweep()
         return progress.rows
