@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, overload
 
+import msgspec
 import structlog
 
 from sixfold import clock as clocks
@@ -34,13 +35,14 @@ class UndeclaredTableError(errors.DeclarationError):
     """A handler opened a table that its function does not list in `tables=`."""
 
 
-class Context:
+class Context(msgspec.Struct, eq=False):
     """The second argument of a handler. It describes the record, and lets the handler emit events and use tables."""
 
-    __slots__ = ("_effects",)
+    _effects: Effects
 
-    def __init__(self, effects: Effects) -> None:
-        self._effects = effects
+    def __repr__(self) -> str:
+        record = self.record
+        return f"<Context of {record.topic}:{record.partition}:{record.offset}, attempt {self.attempt}>"
 
     @property
     def record(self) -> Record:

@@ -44,51 +44,24 @@ class ScheduledEvent(NamedTuple):
     event: Event
 
 
-class Effects:
+class Effects(msgspec.Struct, eq=False):
     """The effects of one attempt to handle one record."""
 
-    __slots__ = (
-        "_attributes",
-        "_reader",
-        "_tables",
-        "_timer_partition",
-        "attempt",
-        "emitted",
-        "function",
-        "is_late",
-        "process",
-        "record",
-        "reply",
-        "timers",
-    )
-
-    def __init__(
-        self,
-        function: AnyFunction,
-        record: Record,
-        process: Process,
-        reader: TableReader,
-        attempt: int = 1,
-        timer_partition: int | None = None,
-    ) -> None:
-        """`timer_partition` is the number of the partition that stores the timers, by default that of `record`.
-
-        The two may differ if `record` came back through the retry topic.
-        """
-        self.function = function
-        self.record = record
-        self.process = process
-        self.attempt = attempt
-        self.emitted: list[EmittedEvent] = []
-        self.timers: dict[str, ScheduledEvent | None] = {}
-        """Timers by name. None cancels a timer."""
-        self.reply: Event | None = None
-        self.is_late = False
-        """Whether the record belongs to a window that was already closed."""
-        self._reader = reader
-        self._timer_partition = timer_partition
-        self._tables: dict[str, Table] = {}
-        self._attributes: cloudevents.Attributes | None = None
+    function: AnyFunction
+    record: Record
+    process: Process
+    table_reader: TableReader
+    attempt: int = 1
+    timer_partition: int | None = None
+    """The partition that stores the timers, if it is not that of `record`, which came back through the retry topic."""
+    emitted: list[EmittedEvent] = []
+    timers: dict[str, ScheduledEvent | None] = {}
+    """Timers by name. None cancels a timer."""
+    reply: Event | None = None
+    is_late: bool = False
+    """Whether the record belongs to a window that was already closed."""
+    _tables: dict[str, Table] = {}
+    _attributes: cloudevents.Attributes | None = None
 
     @property
     def attributes(self) -> cloudevents.Attributes:
@@ -103,7 +76,6 @@ class Effects:
         """The id of the handled event, or the record's position if the event has no id."""
         return self.attributes.id or f"{self.record.topic}-{self.record.partition}-{self.record.offset}"
 
-    @property
     def is_empty(self) -> bool:
         """Whether the handler has not emitted an event, opened a table, set a timer or replied."""
         return not (self.emitted or self._tables or self.timers) and self.reply is None
@@ -170,7 +142,7 @@ class Effects:
         return state
 
     def _create_table(self, name: str) -> Table:
-        return Table(name, self.record.partition, self._reader)
+        return Table(name, self.record.partition, self.table_reader)
 
     def _encode_timers(self) -> State:
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
@@ -178,7 +150,7 @@ class Effects:
             if scheduled is not None:
                 record = self._encode(scheduled.event, -1 - index, scheduled.due_ms)
                 timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms)
-        partition = self.record.partition if self._timer_partition is None else self._timer_partition
+        partition = self.record.partition if self.timer_partition is None else self.timer_partition
         return state_timers.to_writes(partition, timers)
 
     def _encode(
@@ -223,11 +195,13 @@ class BatchEffects:
     def __init__(
         self,
         function: AnyFunction,
-        items: Sequence[tuple[Record, AssignedPartition]],
+        records: list[Record],
+        partitions: Sequence[AssignedPartition],
         process: Process,
         attempts: Sequence[int],
     ) -> None:
         self.function = function
+        self.records = records
         self.process = process
         self.attempts = attempts
         """The attempt number of each record. Records from a retry topic may have different numbers."""
@@ -235,19 +209,28 @@ class BatchEffects:
         """The errors that the handler passed to `ctx.fail`, by the record's index."""
         self.by_index: dict[int, Effects] = {}
         """The effects of the records whose context the handler has used."""
-        self._items = items
+        self._partitions = partitions
+        """The partition of each record."""
         self._pending_rows: dict[int, dict[str, _PendingRows]] = {}
         """The uncommitted rows of all records, by partition number and table."""
 
     def __len__(self) -> int:
-        return len(self._items)
+        return len(self.records)
 
     def __getitem__(self, index: int) -> Effects:
         """Returns the effects of the record at `index`. They are created at first use."""
         if index not in self.by_index:
-            record, partition = self._items[index]
+            record, partition = self.records[index], self._partitions[index]
             pending_rows = self._pending_rows.setdefault(partition.tp.partition, {})
-            self.by_index[index] = _BatchRecordEffects(self, record, partition, self.attempts[index], pending_rows)
+            self.by_index[index] = _BatchRecordEffects(
+                self.function,
+                record,
+                self.process,
+                partition.tables,
+                self.attempts[index],
+                partition.tp.partition,
+                pending_rows=pending_rows,
+            )
         return self.by_index[index]
 
     @property
@@ -255,11 +238,6 @@ class BatchEffects:
         """The highest attempt number of the records."""
         return max(self.attempts, default=1)
 
-    @property
-    def records(self) -> list[Record]:
-        return [record for record, _ in self._items]
-
-    @property
     def is_empty(self) -> bool:
         """Whether the handler has not used the context of a single record or marked a record as failed."""
         return not (self.by_index or self.failures)
@@ -268,21 +246,11 @@ class BatchEffects:
 class _BatchRecordEffects(Effects):
     """The effects of one record in a batch. The batch's records with the same partition number share their tables."""
 
-    __slots__ = ("_pending_rows",)
-
-    def __init__(
-        self,
-        batch: BatchEffects,
-        record: Record,
-        partition: AssignedPartition,
-        attempt: int,
-        pending_rows: dict[str, _PendingRows],
-    ) -> None:
-        super().__init__(batch.function, record, batch.process, partition.tables, attempt, partition.tp.partition)
-        self._pending_rows = pending_rows
+    pending_rows: dict[str, _PendingRows] = {}
+    """The uncommitted rows of the batch in this record's partition, by table."""
 
     def _create_table(self, name: str) -> Table:
-        return _SharedTable(name, self.record.partition, self._reader, self._pending_rows.setdefault(name, {}))
+        return _SharedTable(name, self.record.partition, self.table_reader, self.pending_rows.setdefault(name, {}))
 
 
 class _SharedTable(Table):

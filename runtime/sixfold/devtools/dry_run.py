@@ -198,8 +198,9 @@ class DryRun:
         partitions = {
             partition_key: Partition(TopicPartition(*partition_key), self.rows) for partition_key in partition_keys
         }
-        items = [(record, partitions[record.topic, record.partition]) for _, record, _ in deliverable]
-        effects = BatchEffects(self.function, items, self._process, attempts)
+        records = [record for _, record, _ in deliverable]
+        record_partitions = [partitions[record.topic, record.partition] for record in records]
+        effects = BatchEffects(self.function, records, record_partitions, self._process, attempts)
         ctx = BatchContext(effects)
         result: Any = None
         error: BaseException | None = None

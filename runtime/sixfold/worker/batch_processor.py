@@ -60,18 +60,20 @@ class BatchProcessor(Processor):
         self._record_breaker_result(error or next(iter(effects.failures.values()), None), now)
         if error is not None:
             self._fail_batch(queue, deliverable, attempt, error, now)
-        elif effects.is_empty and deliverable[0].partition.deduplicator is None:
+        elif effects.is_empty() and deliverable[0].partition.deduplicator is None:
             self._complete_all(deliverable)
         else:
             await self._complete_batch(queue, deliverable, effects, attempt, now)
 
     def _create_effects(self, items: Sequence[queues.QueuedRecord], attempt: int) -> BatchEffects:
         """Returns empty effects for a batch. For records of the retry topic, they refer to the original records."""
-        if self._retry_topic is None or all(item.record.topic != self._retry_topic for item in items):
-            return BatchEffects(self._function, items, self._process, [attempt] * len(items))
-        originals = [(self._get_original(record), partition) for record, partition in items]
-        attempts = [self._compute_attempt_number(item.record, attempt) for item in items]
-        return BatchEffects(self._function, originals, self._process, attempts)
+        records = [item.record for item in items]
+        partitions = [item.partition for item in items]
+        attempts = [attempt] * len(items)
+        if self._retry_topic is not None:
+            attempts = [self._compute_attempt_number(record, attempt) for record in records]
+            records = [self._get_original(record) for record in records]
+        return BatchEffects(self._function, records, partitions, self._process, attempts)
 
     def _plan_next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
         """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
@@ -82,7 +84,8 @@ class BatchProcessor(Processor):
         """
         assert self._function.batch is not None
         count, attempt = queue.chunks.popleft() if queue.chunks else (self._function.batch.size, 1)
-        record, partition = queue.items[0]
+        first = queue.items[0]
+        record, partition = first.record, first.partition
         if attempt > 1 or not partition.attempts:
             return Chunk(count, attempt)
         failed_attempts = partition.attempts.get(record.offset, 0)
@@ -98,7 +101,7 @@ class BatchProcessor(Processor):
         """Returns the `items` that this worker may still handle, and marks them as started."""
         started = []
         for item in items:
-            record, partition = item
+            record, partition = item.record, item.partition
             if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
                 continue
@@ -114,7 +117,8 @@ class BatchProcessor(Processor):
         """
         decoded: list[Event | Exception | SkipReason] = []
         decode, reads_retry_topic = self._decode, self._retry_topic is not None
-        for record, partition in items:
+        for item in items:
+            record, partition = item.record, item.partition
             original = self._get_original(record) if reads_retry_topic else record
             try:
                 if partition.deduplicator is not None and not partition.deduplicator.loaded:
@@ -159,13 +163,14 @@ class BatchProcessor(Processor):
         postponed: list[queues.QueuedRecord] = []
         readable: list[int] = []
         wait_s = 0.0
-        for index, (record, partition) in enumerate(items):
-            event, scope = decoded[index], self._get_ordering_scope(index, record, partition)
+        for index, item in enumerate(items):
+            record = item.record
+            event, scope = decoded[index], self._get_ordering_scope(index, record, item.partition)
             if isinstance(event, errors.TemporaryError) and scope not in blocked and not self._is_expired(record):
                 wait_s = max(wait_s, self._wait_to_read_s(record, event))
                 blocked.add(scope)
             if scope in blocked:
-                postponed.append(items[index])
+                postponed.append(item)
             else:
                 readable.append(index)
         if not postponed:
@@ -201,7 +206,7 @@ class BatchProcessor(Processor):
         events: list[Event] = []
         digests: set[int] = set()
         for item, event in zip(items, decoded, strict=True):
-            record, partition = item
+            record, partition = item.record, item.partition
             try:
                 self._check_age(record)
                 if isinstance(event, Exception):
@@ -234,7 +239,7 @@ class BatchProcessor(Processor):
     ) -> BaseException | None:
         """Calls the handler with a batch of events. Returns the exception that the handler raised, or None."""
         error: BaseException | None = None
-        self._acquire(slot, list(dict.fromkeys(item.partition for item in items)))
+        slot.partitions = list(dict.fromkeys(item.partition for item in items))
         try:
             if self._function.cpu_bound:
                 await self._executor.prepare(slot)
@@ -300,9 +305,9 @@ class BatchProcessor(Processor):
 
     async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
         """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
-        record, partition = item
+        record, partition = item.record, item.partition
         try:
-            results = NO_RESULTS if effects is None or effects.is_empty else await self._encode_results(effects)
+            results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
         except Exception as error:
             return error
         digest = None if partition.deduplicator is None else compute_digest(self._get_original(record))
@@ -362,8 +367,8 @@ class BatchProcessor(Processor):
                 self._send_to_dead_letters(item, attempt, error, decision.reason)
             return
         if (retry_decision := self._apply_decision(decision, items[0], attempt, error, now_s)) is not None:
-            for record, partition in items:
-                partition.fail(record, attempt)
+            for item in items:
+                item.partition.fail(item.record, attempt)
             self._retry_later(queue, items, [Chunk(len(items), retry_decision.attempt)], retry_decision.at_s)
 
     def _retry_later(

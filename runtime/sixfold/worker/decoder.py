@@ -72,7 +72,8 @@ class EventDecoder:
         value = record.value
         if value is None:
             return self._decode_tombstone(record)
-        name = get_event_type(record) or self._infer_type(record, value)
+        name = get_event_type(record) if record.headers else self._single_type_by_topic.get(record.topic)
+        name = name or self._infer_type(record, value)
         codec = self._codecs.get(name)
         if codec is not None and value.startswith(codec.prefix):
             return codec.decode_current(value)  # same result as `decode_as`, but faster

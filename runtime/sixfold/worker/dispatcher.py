@@ -170,9 +170,9 @@ class Dispatcher:
 
         `queue` is the queue of the waiting records. The next owner of each partition handles these records.
         """
-        for _, partition in queue.items:
-            if not partition.accepting:
-                partition.abandon_gap()
+        for item in queue.items:
+            if not item.partition.accepting:
+                item.partition.abandon_gap()
                 self._handler_ended.set()
 
     def remove_partition(self, partition: Partition) -> None:
@@ -184,10 +184,14 @@ class Dispatcher:
 
     def cancel_handlers(self, partitions: Collection[Partition]) -> int:
         """Cancels the handlers that run for `partitions`. Returns their number."""
-        slots = [slot for slot in self._slots if any(partition in partitions for partition in slot.partitions)]
+        slots = self._find_slots(partitions)
         for slot in slots:
             slot.cancel_call(retry.AbandonedError("the worker releases the partition"))
         return len(slots)
+
+    def _find_slots(self, partitions: Collection[Partition]) -> list[executor.WorkerSlot]:
+        """Returns the slots that are handling records of `partitions`."""
+        return [slot for slot in self._slots if any(partition in partitions for partition in slot.partitions)]
 
     async def drain(self, partitions: Collection[Partition], timeout_s: float) -> bool:
         """Waits until no record of `partitions` is being processed any more.
@@ -196,7 +200,7 @@ class Dispatcher:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
-        while any(partition.running or partition.has_gap for partition in partitions):
+        while self._find_slots(partitions) or any(partition.has_gap for partition in partitions):
             self._handler_ended.clear()
             try:
                 await asyncio.wait_for(self._handler_ended.wait(), deadline - loop.time())

@@ -175,8 +175,8 @@ def _call_with_record(function: AnyFunction, call: CallRequest, process: Process
 
 def _call_with_batch(function: AnyFunction, call: CallRequest, process: Process) -> CallResponse:
     rows = _NoRows()
-    items = [(record, _PartitionStub(TopicPartition(record.topic, record.partition), rows)) for record in call.records]
-    batch = BatchEffects(function, items, process, call.attempts)
+    partitions = [_PartitionStub(TopicPartition(record.topic, record.partition), rows) for record in call.records]
+    batch = BatchEffects(function, call.records, partitions, process, call.attempts)
     function.handler(call.events, BatchContext(batch))
     outputs = {index: HandlerOutput.from_effects(effects) for index, effects in batch.by_index.items()}
     failures = {index: to_picklable(failure) for index, failure in batch.failures.items()}
@@ -444,7 +444,7 @@ class WorkerSlot:
         """Number of the slot within its function."""
         self.task: asyncio.Task[Any] | None = None
         self.partitions: Sequence[Partition] = ()
-        """Partitions whose records are being handled."""
+        """The partitions whose records this slot is handling. The worker does not give them up meanwhile."""
         self.started_s: float | None = None
         """Start time of the running call; None between calls."""
         self.interrupt: BaseException | None = None

@@ -347,7 +347,6 @@ class Partition:
     __slots__ = (
         "_finished_ranges",
         "accepting",
-        "as_tuple",
         "attempts",
         "backlog_bytes",
         "backlog_records",
@@ -360,7 +359,6 @@ class Partition:
         "offset_advanced",
         "owned",
         "paused",
-        "running",
         "state",
         "suspects",
         "tables",
@@ -383,8 +381,6 @@ class Partition:
         offset `base`; `metadata` is the metadata that was committed with this offset.
         """
         self.tp = tp
-        self.as_tuple = (self,)
-        """This partition as a tuple, for functions that take several."""
         self.state = PartitionState(tp.partition, reader) if state is None else state
         self.state.partitions.append(self)
         self.tables = self.state.tables
@@ -401,7 +397,6 @@ class Partition:
         self.next_offset = 0
         self.highest = -1
         """Highest offset for which a handler was called."""
-        self.running = 0
         self.backlog_records = 0
         """Number of fetched, unfinished records."""
         self.backlog_bytes = 0

@@ -145,19 +145,12 @@ class Processor(abc.ABC):
         """
         return (partition.accepting and not self.stopped()) or partition.fills_gap(record, attempt)
 
-    def _acquire(self, slot: WorkerSlot, partitions: Sequence[Partition]) -> None:
-        """Notes that `slot` handles records of `partitions`. The worker does not give them up before `_release`."""
-        slot.partitions = partitions
-        for partition in partitions:
-            partition.running += 1
-
     def _release(self, slot: WorkerSlot) -> None:
-        partitions = slot.partitions
-        slot.partitions = ()
-        for partition in partitions:
-            partition.running -= 1
+        """Notes that `slot` no longer handles records of its partitions, so that the worker may give them up."""
+        for partition in slot.partitions:
             if not partition.accepting:
                 self._on_partition_idle()
+        slot.partitions = ()
 
     async def _encode_results(self, effects: Effects) -> Results:
         """Encrypts and encodes the effects of a handler call. Raises an error if the bus could not store them."""
@@ -279,9 +272,9 @@ class Processor(abc.ABC):
     def _complete_all(self, items: Sequence[queues.QueuedRecord]) -> None:
         """Marks `items` as finished without results."""
         self._counters.records += len(items)
-        for record, partition in items:
-            partition.complete(record)
-        for partition in dict.fromkeys(partition for _, partition in items):
+        for item in items:
+            item.partition.complete(item.record)
+        for partition in dict.fromkeys(item.partition for item in items):
             self._committer.add(partition, 0, records=0)
         self._committer.count(len(items))
 
@@ -300,7 +293,7 @@ class Processor(abc.ABC):
     def _apply_decision(
         self, decision: retry.Decision, item: queues.QueuedRecord, attempt: int, error: BaseException, now_s: float
     ) -> retry.RetryAt | None:
-        record, partition = item
+        record, partition = item.record, item.partition
         if isinstance(decision, retry.Drop):
             return None  # the partition is being released or was revoked
         self._counters.failures += 1
@@ -349,7 +342,7 @@ class Processor(abc.ABC):
 
         A record that is too large for a timer goes to the dead-letter topic instead.
         """
-        record, partition = item
+        record, partition = item.record, item.partition
         original = self._get_original(record)
         due_ms = clocks.now_ms(self._process.clock) + round(wait_s * 1000)
         retried = self._unwrap_retry(record)._replace(attempt=attempt)
@@ -378,7 +371,7 @@ class Processor(abc.ABC):
 
     def _dead_letter_exhausted(self, item: queues.QueuedRecord, attempt: int) -> None:
         """Sends a record to the dead-letter topic without calling the handler, because it has no attempts left."""
-        record, partition = item
+        record, partition = item.record, item.partition
         attempts_max = self._function.retry.attempts_max
         if record.offset in partition.suspects:
             reason = f"attempt {attempt} of {attempts_max} ended the process"
@@ -390,7 +383,7 @@ class Processor(abc.ABC):
         self._send_to_dead_letters(item, attempt, error, reason)
 
     def _send_to_dead_letters(self, item: queues.QueuedRecord, attempt: int, error: BaseException, reason: str) -> None:
-        record, partition = item
+        record, partition = item.record, item.partition
         original, _, redrives = self._unwrap_retry(record)
         outputs = [dead_letters.to_dead_letter(self._function, original, attempt, error, redrives)]
         if self._function.replies:

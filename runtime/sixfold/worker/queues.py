@@ -19,6 +19,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
 from sixfold.functions import Batch, Ordering
@@ -28,7 +30,7 @@ QUEUES_PER_SLOT = 16
 """Queues per slot. With many queues, a key that waits for a retry blocks only a sixteenth of a slot's keys."""
 
 
-class QueuedRecord(NamedTuple):
+class QueuedRecord(msgspec.Struct, frozen=True, gc=False):
     """A record that waits for its handler, and the partition from which it was read."""
 
     record: Record
@@ -120,6 +122,7 @@ class QueueSet:
     def add(self, partition: Partition, records: Sequence[Record]) -> None:
         """Adds `records` of `partition` to their queues."""
         if self._ordering == "key":
+            changed_queues: dict[RecordQueue, None] = {}
             for record in records:
                 key = record.key
                 queue = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
@@ -128,12 +131,14 @@ class QueueSet:
                 queue.items.append(QueuedRecord(record, partition))
                 if self._batch is not None:
                     queue.bytes += estimate_backlog_bytes(record)
+                changed_queues[queue] = None
+            for queue in changed_queues:
                 self._wake(queue)
             return
         queue = self._shared
         if self._ordering == "partition":
             queue = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
-        queue.items.extend([QueuedRecord(record, partition) for record in records])
+        queue.items.extend(map(QueuedRecord, records, itertools.repeat(partition)))
         if self._batch is not None:
             queue.bytes += sum(map(estimate_backlog_bytes, records))
         self._wake(queue)
@@ -229,7 +234,7 @@ class QueueSet:
         """Puts `items`, which were taken from a queue, back at the front of `queue`."""
         queue.items.extendleft(reversed(items))
         if self._batch is not None:
-            queue.bytes += sum(estimate_backlog_bytes(record) for record, _ in items)
+            queue.bytes += sum(estimate_backlog_bytes(item.record) for item in items)
 
     def remove(self, partition: Partition) -> None:
         """Removes the queue of a revoked partition. Its records in shared queues are skipped later."""

@@ -36,14 +36,15 @@ class RecordProcessor(Processor):
         records_left = 1 if exclusive else self._settings.time_slice_records
         may_continue = True
         while may_continue and queue.items and records_left and now_s < deadline_s:
-            record, partition = queue.items[0]
+            item = queue.items[0]
+            record, partition = item.record, item.partition
             if record.offset in partition.suspects and not exclusive:
                 return  # it may have crashed the previous process, so it must run alone
-            item = queue.items.popleft()
+            queue.items.popleft()
             attempt = partition.attempts.get(record.offset, 0) + 1
             if not self._may_start(record, partition, attempt):
                 self._on_partition_idle()
-            elif (open_until_s := self._get_breaker_open_until(now_s)) is not None:
+            elif self._circuit is not None and (open_until_s := self._get_breaker_open_until(now_s)) is not None:
                 may_continue = self._postpone_record(queue, item, open_until_s)
             elif attempt > self._function.retry.attempts_max:
                 records_left -= 1
@@ -58,7 +59,7 @@ class RecordProcessor(Processor):
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
     ) -> bool:
         """Makes one attempt to handle a record. Returns whether the next record of `queue` may follow immediately."""
-        record, partition = item
+        record, partition = item.record, item.partition
         if record.offset > partition.highest:
             partition.highest = record.offset
         effects = self._create_effects(record, partition, attempt)
@@ -66,16 +67,15 @@ class RecordProcessor(Processor):
         results = NO_RESULTS
         error: BaseException | None = None
 
-        self._acquire(slot, partition.as_tuple)
+        slot.partitions = (partition,)
         try:
-            event = await self._read_event(record, partition, effects.record, digest)
-            if type(event) is SkipReason:  # isinstance is slow for an Enum
-                self._count_skipped(event, effects.record)
-            else:
-                results = await self._call_handler(slot, item, event, effects, now_s)
+            results = await self._handle(slot, item, effects, digest, now_s)
         except ATTEMPT_ERRORS as raised:
             error = to_attempt_error(slot, raised)
-        was_called = self._stop_timing(slot)
+        was_called = slot.started_s is not None
+        if slot.started_s is not None:
+            self._counters.observe(self._process.clock.monotonic() - slot.started_s)
+            slot.started_s = None
         if slot.interrupt is not None:
             error = await self._finish_interrupt(slot, error, effects)
         self._release(slot)
@@ -95,27 +95,22 @@ class RecordProcessor(Processor):
         attempt = max(attempt, retried.attempt)
         return Effects(self._function, retried.record, self._process, partition.tables, attempt, partition.tp.partition)
 
-    async def _read_event(self, record: Record, partition: Partition, original: Record, digest: int | None) -> Any:
-        """Returns the decoded and decrypted event of `original`, or the `SkipReason` if the handler must not see it.
-
-        `original` is `record` itself, unless `record` comes from the retry topic.
-        """
-        if self._function.retry.age_max_s is not None:
-            self._check_age(record)
-        try:
-            event = self._decode(original)
-        except UnknownSchemaError:
-            event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, original))
-        if digest is not None and type(event) is not SkipReason and await self._is_duplicate(partition, digest):
-            return SkipReason.DUPLICATE
-        if self._decrypts_input and isinstance(event, Event):
-            return await encryption.decrypt(self._process, self._function, event)
-        return event
-
-    async def _call_handler(
-        self, slot: WorkerSlot, item: QueuedRecord, event: Any, effects: Effects, now_s: float
+    async def _handle(
+        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
     ) -> Results:
-        """Calls the handler and returns its encoded effects. Its time limit counts from `now_s`."""
+        """Decodes a record, calls the handler, and returns its encoded effects. The time limit counts from `now_s`."""
+        if self._function.retry.age_max_s is not None:
+            self._check_age(item.record)
+        try:
+            event: Any = self._decode(effects.record)
+        except UnknownSchemaError:
+            event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
+        if digest is not None or self._decrypts_input:
+            event = await self._deduplicate_and_decrypt(event, item.partition, digest)
+        if type(event) is SkipReason:  # isinstance is slow for an Enum
+            self._count_skipped(event, effects.record)
+            return NO_RESULTS
+
         if self._function.cpu_bound:
             await self._executor.prepare(slot)
             now_s = self._process.clock.monotonic()
@@ -128,7 +123,15 @@ class RecordProcessor(Processor):
             reply = await self._call_in_span(self._process.tracing, slot, event, effects)
         if self._function.replies and isinstance(reply, Event):
             Context(effects).reply(reply)
-        return NO_RESULTS if effects.is_empty else await self._encode_results(effects)
+        return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
+
+    async def _deduplicate_and_decrypt(self, event: Any, partition: Partition, digest: int | None) -> Any:
+        """Returns `event` with decrypted fields, or a `SkipReason` if the handler must not see it."""
+        if not isinstance(event, SkipReason) and await self._is_duplicate(partition, digest):
+            return SkipReason.DUPLICATE
+        if self._decrypts_input and isinstance(event, Event):
+            return await encryption.decrypt(self._process, self._function, event)
+        return event
 
     async def _call_in_span(self, spans: tracing.Tracing, slot: WorkerSlot, event: Any, effects: Effects) -> Any:
         """Calls the handler in a new tracing span. The events that it emits join that trace."""
@@ -138,14 +141,6 @@ class RecordProcessor(Processor):
         ) as traceparent:
             effects.continue_trace(traceparent)
             return await self._executor.call(slot, event, effects)
-
-    def _stop_timing(self, slot: WorkerSlot) -> bool:
-        """Ends the time limit of the slot's call and records its duration. Returns False if no call was started."""
-        if slot.started_s is None:
-            return False
-        self._counters.observe(self._process.clock.monotonic() - slot.started_s)
-        slot.started_s = None
-        return True
 
     def _report_to_breaker(self, error: BaseException | None, *, was_called: bool) -> None:
         if was_called:

@@ -172,7 +172,7 @@ def test_an_isolated_key_delays_no_other() -> None:
     queues.add(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])
     queue = queues.next()
     first = queue.items.popleft()
-    key = first[0].key
+    key = first.record.key
     waiting = queues.delay(queues.isolate(queue, key), [first])
     queues.resume(queue)
     queues.add(owner, [record(0, 100, key), record(0, 101, b"another")])
