@@ -37,7 +37,7 @@ class BatchProcessor(Processor):
         """Takes one batch of records from `queue`, calls the handler, and completes or retries the records."""
         count, attempt = self._plan_next_chunk(queue, exclusive=exclusive)
         items = self._mark_started(self._queues.take(queue, count), attempt)
-        now = self._process.clock.monotonic()
+        now = self._monotonic()
         if not items:
             return
         if attempt > self._function.retry.attempts_max:
@@ -54,7 +54,7 @@ class BatchProcessor(Processor):
             return
         effects = self._create_effects(deliverable, attempt)
         error = await self._run_attempt(slot, events, deliverable, effects, attempt, now)
-        now, started_s = self._process.clock.monotonic(), now
+        now, started_s = self._monotonic(), now
         self._counters.observe(now - started_s)
         self._counters.observe_batch(len(events))
         self._record_breaker_result(error or next(iter(effects.failures.values()), None), now)
@@ -102,7 +102,8 @@ class BatchProcessor(Processor):
         started = []
         for item in items:
             record, partition = item.record, item.partition
-            if not self._may_start(record, partition, attempt):
+            is_leaving = not partition.accepting or self.stopped()
+            if is_leaving and not partition.fills_gap(record, attempt):
                 self._on_partition_idle()
                 continue
             if record.offset > partition.highest:
@@ -243,10 +244,10 @@ class BatchProcessor(Processor):
         try:
             if self._function.cpu_bound:
                 await self._executor.prepare(slot)
-                now_s = self._process.clock.monotonic()
+                now_s = self._monotonic()
             if self._function.prepare is not None:
                 await self._function.prepare(BatchContext(effects))
-                now_s = self._process.clock.monotonic()
+                now_s = self._monotonic()
             slot.started_s = now_s
             if self._journal is not None:
                 in_flight = [(item.record, item.partition.journal_number) for item in items]

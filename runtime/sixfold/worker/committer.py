@@ -94,7 +94,7 @@ class Committer:
     _committed: asyncio.Event = field(default_factory=asyncio.Event)
     _timer: asyncio.TimerHandle | None = None
 
-    def add(self, partition: Partition, size_bytes: int, *, records: int = 1) -> None:
+    def add(self, partition: Partition, size_bytes: int, records: int = 1) -> None:
         """Adds handled records of `partition` to the next commit.
 
         `size_bytes` is the size of the events and table rows that the handler has written for them.

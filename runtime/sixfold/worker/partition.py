@@ -460,7 +460,9 @@ class Partition:
         """Marks `record` as finished. Its offset can be committed once all earlier records are finished."""
         value = record.value
         self.backlog_records -= 1
-        self.backlog_bytes -= RECORD_BYTES if value is None else len(value) + RECORD_BYTES  # inlines size_of
+        self.backlog_bytes -= (
+            RECORD_BYTES if value is None else len(value) + RECORD_BYTES
+        )  # as in `estimate_backlog_bytes`
         if self.watermark.finish(record.offset):
             self.offset_advanced = True
         else:

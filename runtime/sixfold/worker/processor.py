@@ -97,6 +97,7 @@ class Processor(abc.ABC):
         """
         self._function = function
         self._process = process
+        self._monotonic = process.clock.monotonic
         self._outputs = outputs
         self._committer = committer
         self._counters = counters
@@ -136,14 +137,6 @@ class Processor(abc.ABC):
         If an earlier process died while handling a record, that record is handled only when `exclusive` is True. A
         caller that sets `exclusive` must make sure that no other handler of the function runs.
         """
-
-    def _may_start(self, record: Record, partition: Partition, attempt: int) -> bool:
-        """Returns whether this worker may still handle `record`.
-
-        While the worker stops or gives up a partition, it may handle a record only if it has already started a later
-        record of that partition.
-        """
-        return (partition.accepting and not self.stopped()) or partition.fills_gap(record, attempt)
 
     def _release(self, slot: WorkerSlot) -> None:
         """Notes that `slot` no longer handles records of its partitions, so that the worker may give them up."""
@@ -209,7 +202,7 @@ class Processor(abc.ABC):
 
     def _wait_to_read_s(self, record: Record, error: errors.TemporaryError) -> float:
         """Logs, from time to time, why `record` cannot be decoded yet. Returns how long to wait."""
-        now_s, reason = self._process.clock.monotonic(), retry.describe(error)
+        now_s, reason = self._monotonic(), retry.describe(error)
         if now_s >= self._next_log_s.get(reason, now_s):
             if len(self._next_log_s) >= LOGGED_REASONS_MAX:
                 self._next_log_s.clear()

@@ -10,7 +10,6 @@ import functools
 from typing import Any
 
 from sixfold import encryption, errors
-from sixfold.bus.base import Record
 from sixfold.context import Context
 from sixfold.effects import Effects
 from sixfold.schema_registry import resolver
@@ -31,7 +30,7 @@ class RecordProcessor(Processor):
 
     async def process_queue(self, slot: WorkerSlot, queue: RecordQueue, *, exclusive: bool = False) -> None:
         """Handles the records of `queue` in order, until it is empty, must wait, or has used up its time slice."""
-        now_s = self._process.clock.monotonic()
+        now_s = self._monotonic()
         deadline_s = now_s + self._settings.time_slice_s
         records_left = 1 if exclusive else self._settings.time_slice_records
         may_continue = True
@@ -42,7 +41,8 @@ class RecordProcessor(Processor):
                 return  # it may have crashed the previous process, so it must run alone
             queue.items.popleft()
             attempt = partition.attempts.get(record.offset, 0) + 1
-            if not self._may_start(record, partition, attempt):
+            is_leaving = not partition.accepting or self.stopped()
+            if is_leaving and not partition.fills_gap(record, attempt):
                 self._on_partition_idle()
             elif self._circuit is not None and (open_until_s := self._get_breaker_open_until(now_s)) is not None:
                 may_continue = self._postpone_record(queue, item, open_until_s)
@@ -53,7 +53,7 @@ class RecordProcessor(Processor):
             else:
                 records_left -= 1
                 may_continue = await self._run_attempt(slot, queue, item, attempt, now_s)
-                now_s = self._process.clock.monotonic()
+                now_s = self._monotonic()
 
     async def _run_attempt(
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
@@ -62,7 +62,9 @@ class RecordProcessor(Processor):
         record, partition = item.record, item.partition
         if record.offset > partition.highest:
             partition.highest = record.offset
-        effects = self._create_effects(record, partition, attempt)
+        effects = Effects(self._function, record, self._process, partition.tables, attempt)
+        if record.topic == self._retry_topic:
+            self._restore_original(effects)
         digest = None if partition.deduplicator is None else compute_digest(effects.record)
         results = NO_RESULTS
         error: BaseException | None = None
@@ -74,7 +76,7 @@ class RecordProcessor(Processor):
             error = to_attempt_error(slot, raised)
         was_called = slot.started_s is not None
         if slot.started_s is not None:
-            self._counters.observe(self._process.clock.monotonic() - slot.started_s)
+            self._counters.observe(self._monotonic() - slot.started_s)
             slot.started_s = None
         if slot.interrupt is not None:
             error = await self._finish_interrupt(slot, error, effects)
@@ -87,13 +89,12 @@ class RecordProcessor(Processor):
         self._succeed(record, partition, results, digest if was_called else None)
         return results is NO_RESULTS or not self._committer.is_full
 
-    def _create_effects(self, record: Record, partition: Partition, attempt: int) -> Effects:
-        """Returns empty effects for an attempt. For a record of the retry topic, they refer to the original record."""
-        if record.topic != self._retry_topic:
-            return Effects(self._function, record, self._process, partition.tables, attempt)
-        retried = retry.parse_retry_record(record)
-        attempt = max(attempt, retried.attempt)
-        return Effects(self._function, retried.record, self._process, partition.tables, attempt, partition.tp.partition)
+    def _restore_original(self, effects: Effects) -> None:
+        """Makes the effects for a record of the retry topic refer to the original record and its attempt number."""
+        retried = retry.parse_retry_record(effects.record)
+        effects.timer_partition = effects.record.partition
+        effects.record = retried.record
+        effects.attempt = max(effects.attempt, retried.attempt)
 
     async def _handle(
         self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
@@ -113,7 +114,7 @@ class RecordProcessor(Processor):
 
         if self._function.cpu_bound:
             await self._executor.prepare(slot)
-            now_s = self._process.clock.monotonic()
+            now_s = self._monotonic()
         slot.started_s = now_s
         if self._journal is not None:
             self._journal.begin_one(slot.number, item.record, item.partition.journal_number, effects.attempt)
@@ -144,7 +145,7 @@ class RecordProcessor(Processor):
 
     def _report_to_breaker(self, error: BaseException | None, *, was_called: bool) -> None:
         if was_called:
-            self._record_breaker_result(error, self._process.clock.monotonic())
+            self._record_breaker_result(error, self._monotonic())
         else:
             self._cancel_breaker_call()
 
@@ -152,7 +153,7 @@ class RecordProcessor(Processor):
         self, queue: RecordQueue, item: QueuedRecord, attempt: int, error: BaseException, *, was_called: bool
     ) -> bool:
         """Retries a failed record or stores a dead letter. Returns whether `queue` may continue."""
-        now_s = self._process.clock.monotonic()
+        now_s = self._monotonic()
         if not was_called and isinstance(error, errors.TemporaryError):
             # The record cannot be read yet. That costs no attempt, and need not delay other keys.
             key_queue = self._queues.isolate(queue, item.record.key)

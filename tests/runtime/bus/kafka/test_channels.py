@@ -153,14 +153,14 @@ async def test_the_position_stays_at_an_undecodable_record() -> None:
     seek.assert_awaited_once_with(PARTITION, 12)
 
 
-def create_coordinator(directory: Path, reflected: int) -> CommitCoordinator:
+def create_coordinator(directory: Path, applied_offset: int) -> CommitCoordinator:
     """Its tables' rows reflect the input up to an offset."""
     context = KafkaBus("127.0.0.1:1", data_dir=directory, clock=clocks.SystemClock()).build_context()
     coordinator = CommitCoordinator(context, "ship", check_owned=lambda partitions: None, rejoin=lambda: None)
     coordinator.tables = mock.Mock(
         list_changelogs=mock.AsyncMock(return_value={}),
         restore=mock.AsyncMock(return_value=0),
-        applied_offset=lambda source: reflected,
+        get_applied_offset=lambda source: applied_offset,
     )
     return coordinator
 
@@ -171,16 +171,16 @@ def create_client(offset: int, note: str) -> Any:
     return SimpleNamespace(_coordinator=SimpleNamespace(fetch_committed_offsets=fetch), commit=mock.AsyncMock())
 
 
-@pytest.mark.parametrize(("reflected", "note"), [(0, "gaps:AQI"), (5, "gaps:AQI"), (9, "")])
+@pytest.mark.parametrize(("applied_offset", "note"), [(0, "gaps:AQI"), (5, "gaps:AQI"), (9, "")])
 async def test_metadata_is_ignored_if_reading_starts_after_its_offset(
-    reflected: int, note: str, tmp_path: Path
+    applied_offset: int, note: str, tmp_path: Path
 ) -> None:
     """A process may die after it stored rows and before it committed."""
-    coordinator = create_coordinator(tmp_path, reflected)
+    coordinator = create_coordinator(tmp_path, applied_offset)
     starts = await coordinator.take_over(
         create_client(5, "gaps:AQI"), [PARTITION], topic_ids={}, recreated=(), fence=True
     )
-    assert starts == {PARTITION: max(5, reflected)}
+    assert starts == {PARTITION: max(5, applied_offset)}
     assert coordinator.get_metadata(PARTITION) == note
 
 
