@@ -272,7 +272,7 @@ class _Decision:
             reason = "it was not prepared in time; check that the function deploy.task is running"
             self._abort(model.FAILED, "TIMEOUT", reason, rollback=False)
         elif deployment.status == model.READY:
-            self._abort(model.STOPPED, "TIMEOUT", "nobody switched the traffic in time", rollback=False)
+            self._abort(model.STOPPED, "TIMEOUT", "the traffic was not switched in time", rollback=False)
         else:
             self._advance_phase()
         return True

@@ -238,7 +238,7 @@ class StartupProgress:
         """Called when the system is asked to stop."""
         self._end_live()
         self._is_up = True
-        self._console.print("stopping; press Ctrl-C again to stop at once")
+        self._console.print("stopping; press Ctrl-C again to stop immediately")
 
     def _print_state(self, name: str, state: str, reason: str) -> None:
         tail = f": {escape(reason)}" if reason else ""
@@ -367,7 +367,7 @@ async def _run_system(
         def on_stop_signal() -> None:
             if system_supervisor.stopping.is_set():
                 system_supervisor.kill()
-                output.errors.print("stopping at once")
+                output.errors.print("stopping immediately")
             system_supervisor.stopping.set()
 
         for signal_number in (signal.SIGINT, signal.SIGTERM):

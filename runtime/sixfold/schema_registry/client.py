@@ -166,7 +166,7 @@ class RegistryClient:
             if attempt < self._settings.attempts_max and attempt % len(urls) == 0:  # every URL has failed once
                 await self._clock.sleep(backoff.next_delay_s())
         raise RegistryUnavailableError(
-            f"the schema registry at {', '.join(urls)} did not answer {method} {path.partition('?')[0]} in "
+            f"the schema registry at {', '.join(urls)} did not respond to {method} {path.partition('?')[0]} in "
             f"{self._settings.attempts_max} attempts; {reason}"
         )
 

@@ -152,7 +152,7 @@ BREAKER_STATES = {"closed": 0, "half-open": 1, "open": 2}
 HALTED = Metric(
     "sixfold_function_stopped",
     "gauge",
-    "1 if the function has stopped until somebody corrects it; /functions says why.",
+    "1 if the function has stopped until it is corrected; /functions has the reason.",
 )
 DURATION = Metric("sixfold_function_duration_seconds", "histogram", "Duration of the calls of the handler.")
 BATCH = Metric("sixfold_function_batch_records", "histogram", "Records in each batch that the handler received.")

@@ -286,7 +286,7 @@ def test_a_volume_that_lost_what_was_durable_is_not_followed() -> None:
     replica.on_announcement(announcement(E1, 5))
     assert pop_ranges(replica) == [(1, 5)]
     replica.on_redo(truncation(E2, 3, source=E1))
-    assert "began an epoch at LSN 3, but records up to LSN 5 were already durable" in replica.diverged
+    assert "started an epoch at LSN 3, but records up to LSN 5 were already durable" in replica.diverged
 
     other = Replica("default")
     other.on_redo(batch(1, 1))

@@ -297,7 +297,7 @@ async def test_the_command_line_uses_the_registry(
     rejected = await asyncio.to_thread(sixfold.run_failing, *publish, code=1)
     assert "cannot write order.placed" in rejected
     monkeypatch.setenv("SIXFOLD_REGISTRY_URL", f"http://127.0.0.1:{brokers.free_port()}")
-    assert "did not answer" in await asyncio.to_thread(sixfold.run_failing, *publish, code=1)
+    assert "did not respond" in await asyncio.to_thread(sixfold.run_failing, *publish, code=1)
     assert "amount_cents" in await asyncio.to_thread(sixfold.run_ok, *app, "tail", "order.placed")
 
 

@@ -29,7 +29,7 @@ _STATES = {"on": alarms.ALARM, "off": alarms.OK}
 async def create(
     process: Process,
     name: NameArgument,
-    prometheus: Annotated[str, typer.Option(metavar="URL", help="The Prometheus server that answers --query.")] = "",
+    prometheus: Annotated[str, typer.Option(metavar="URL", help="The Prometheus server that evaluates --query.")] = "",
     query: Annotated[str, typer.Option(help="PromQL. The alarm is on while the result is not empty.")] = "",
 ) -> Result:
     """Create an alarm, or replace its query. An alarm without a query is on only if it is set.

@@ -38,7 +38,7 @@ async def create_balancer(
     process: Process,
     name: BalancerName,
     instance_port: Annotated[int, typer.Option(help="Port on which the service listens on each instance.")],
-    health_path: Annotated[str, typer.Option(help="Path at which a healthy instance answers with 2xx or 3xx.")] = "/",
+    health_path: Annotated[str, typer.Option(help="Path at which a healthy instance responds with 2xx or 3xx.")] = "/",
     fleet: Annotated[str, typer.Option(help="A fleet whose instances get traffic now, if they are healthy.")] = "",
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port of Sixfold's HAProxy; 0 takes a free one.")] = 8080,
     host: Annotated[str, typer.Option(help="IP address on which Sixfold's HAProxy listens.")] = "127.0.0.1",

@@ -208,7 +208,7 @@ class Replica:
         has_delivered = self._end_lsn > self._start_lsn  # then they were durable in our epoch or an older one
         if has_delivered and event.durable_lsn < self._end_lsn:
             self.diverged = (
-                f"a writer began an epoch at LSN {event.durable_lsn}, but records up to LSN {self._end_lsn} were "
+                f"a writer started an epoch at LSN {event.durable_lsn}, but records up to LSN {self._end_lsn} were "
                 "already durable"
             )
             return

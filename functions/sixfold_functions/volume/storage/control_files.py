@@ -112,7 +112,7 @@ def check_durable(acceptor: Acceptor[P], directory: Path, label: str) -> None:
     """Raises CommittedRecordsLostError if a new writer would discard records that the node knows are durable."""
     if (event := acceptor.last_truncation) is not None:
         raise CommittedRecordsLostError(
-            f"{label}: a writer began epoch {format_epoch(event.epoch)} at LSN {event.durable_lsn}, but records up to "
+            f"{label}: a writer started epoch {format_epoch(event.epoch)} at LSN {event.durable_lsn}, but records up to "
             f"LSN {acceptor.prefix.compacted_lsn} were durable: more nodes lost their logs than the quorum "
             f"tolerates. This node stops and keeps its records; save the content of {directory} before you do "
             "anything else"

@@ -146,7 +146,7 @@ class PendingCalls:
             if call.future.done():
                 continue
             if call.sends >= SENDS_MAX and call.awaited:
-                self._fail_call(call, f"{SENDS_MAX} owners of the bus ended before they answered")
+                self._fail_call(call, f"{SENDS_MAX} owners of the bus ended before they responded")
                 continue
             call.sends += 1
             call.sent_s = self._last_message_s

@@ -16,23 +16,23 @@ function request(path, options = {}, token = sessionStorage.token) {
 }
 
 const pagePath = () => `pages/${/^#\/([\w.-]+(\?.*)?)$/.exec(location.hash)?.[1] ?? "overview"}`;
-const problem = async (answer) => (await answer.json().catch(() => ({}))).detail ?? `The gateway answered ${answer.status}.`;
+const problem = async (response) => (await response.json().catch(() => ({}))).detail ?? `The gateway responded with ${response.status}.`;
 
 // Signing in.
 
 async function signIn(ticket) {
-  const answer = await request("session", { method: "POST" }, ticket).catch(() => null);
-  if (!answer?.ok) return askForKey(answer ? await problem(answer) : "The gateway does not answer.");
-  sessionStorage.token = (await answer.json()).token;
+  const response = await request("session", { method: "POST" }, ticket).catch(() => null);
+  if (!response?.ok) return promptForKey(response ? await problem(response) : "The gateway does not respond.");
+  sessionStorage.token = (await response.json()).token;
   form.reset();
   open();
 }
 
-function askForKey(rejection = "") {
+function promptForKey(rejection = "") {
   watching.abort();
   sessionStorage.removeItem("token");
   clear();
-  for (const each of ["#head", "#menu nav", "#user"]) one(each).replaceChildren();
+  for (const selector of ["#head", "#menu nav", "#user"]) one(selector).replaceChildren();
   [form.hidden, one("#leave").hidden, one("#rejection").textContent, document.title] = [false, true, rejection, "Sign in · Sixfold"];
   one("fieldset").hidden = !crypto.subtle; // browsers sign only on HTTPS and on localhost
 }
@@ -40,7 +40,7 @@ function askForKey(rejection = "") {
 /** Makes the ticket that `tokens.py` describes. */
 async function ticketOf({ key, secret, token }) {
   const bytes = (text) => new TextEncoder().encode(text);
-  const hex = (data) => [...new Uint8Array(data)].map((each) => each.toString(16).padStart(2, "0")).join("");
+  const hex = (data) => [...new Uint8Array(data)].map((byte) => byte.toString(16).padStart(2, "0")).join("");
   const id = hex(crypto.getRandomValues(new Uint8Array(16)));
   const claims = { purpose: "ticket", id, signed_s: Math.floor(Date.now() / 1000), access_key: key.trim(), session_token: token.trim() };
   const content = btoa(String.fromCharCode(...bytes(JSON.stringify(claims)))).replaceAll("+", "-").replaceAll("/", "_");
@@ -58,9 +58,9 @@ function clear() {
 
 function drawMenu({ user, menu }) {
   const here = pagePath().slice("pages/".length).split("?")[0];
-  const groups = [...new Set(menu.map((each) => each.group))].map((group) => [
+  const groups = [...new Set(menu.map((link) => link.group))].map((group) => [
     group && html("p", {}, group),
-    menu.filter((each) => each.group === group).map((each) => html("a", { href: address(each), "aria-current": each.panel === here && "page" }, each.text)),
+    menu.filter((link) => link.group === group).map((link) => html("a", { href: address(link), "aria-current": link.panel === here && "page" }, link.text)),
   ]);
   patch(one("#menu nav"), html("nav", { "aria-label": "Panels" }, groups));
   [one("#user").textContent, one("#leave").hidden] = [user, false];
@@ -72,9 +72,9 @@ function drawHead() {
     : !isLive ? ["Refresh", "", "Read again"] : paused ? ["Paused", "warning", "Resume updates"] : ["Live", "good", "Pause updates"];
   document.title = `${title} · Sixfold`;
   patch(one("#head"), html("div", { id: "head" },
-    html("nav", { class: "trail", "aria-label": "Pages above", hidden: !trail.length }, trail.map((each) => cell(each))),
+    html("nav", { class: "trail", "aria-label": "Pages above", hidden: !trail.length }, trail.map((link) => cell(link))),
     html("div", { class: "title" }, html("h1", {}, title), html("span", {}, cell(status)),
-      html("div", { class: "buttons" }, actions.map((each) => cell(each))),
+      html("div", { class: "buttons" }, actions.map((action) => cell(action))),
       html("button", { id: "live", class: `status ${tone}`, title: does }, state)),
     tabs(page.tabs)));
 }
@@ -104,8 +104,8 @@ function draw(head, blocks) {
 
 // Following a page. `EventSource` cannot send a token, so this reads the server-sent events itself.
 
-async function* events(answer) {
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+async function* events(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = "", read; !(read = await reader.read()).done; ) {
     const parts = (rest + read.value).split("\n\n");
     rest = parts.pop();
@@ -130,16 +130,16 @@ async function watch({ isNew = false } = {}) {
   };
   while (!signal.aborted) {
     try {
-      const answer = await request(pagePath(), { signal });
-      if (answer.status === 401) return askForKey(await problem(answer));
+      const response = await request(pagePath(), { signal });
+      if (response.status === 401) return promptForKey(await problem(response));
       connection = "";
-      if (!answer.ok) {
-        const note = { kind: "note", text: await problem(answer), tone: "bad" };
-        const title = { 403: "Not allowed", 404: "Not found" }[answer.status] ?? "Not available";
+      if (!response.ok) {
+        const note = { kind: "note", text: await problem(response), tone: "bad" };
+        const title = { 403: "Not allowed", 404: "Not found" }[response.status] ?? "Not available";
         show({ title, trail: [{ kind: "link", text: "Overview", panel: "overview" }], refresh_s: null }, [note]);
-        if (answer.status < 500) return;
+        if (response.status < 500) return;
       } else {
-        for await (const event of events(answer)) {
+        for await (const event of events(response)) {
           await prepare(event.blocks ?? []);
           if (event.menu) drawMenu(event);
           else show(event.page, event.blocks);
@@ -150,7 +150,7 @@ async function watch({ isNew = false } = {}) {
       if (signal.aborted) return;
       if (!(error instanceof TypeError)) reportError(error);
       connection = "No connection";
-      if (isNew) show({ title: "The gateway does not answer" }, []);
+      if (isNew) show({ title: "The gateway does not respond" }, []);
       else drawHead();
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
@@ -163,7 +163,7 @@ function open() {
     history.replaceState(null, "", "#/overview");
     return signIn(ticket);
   }
-  if (!sessionStorage.token) return askForKey();
+  if (!sessionStorage.token) return promptForKey();
   [form.hidden, paused, one("#toggle").ariaExpanded] = [true, false, "false"];
   dialog.close();
   watch({ isNew: true });
@@ -195,10 +195,10 @@ async function act(button) {
   if (text === null || running.has(action)) return;
   running.add(action);
   toast(`${label} …`, "busy");
-  const answer = await request(path, { method: "POST", body: JSON.stringify({ action, text }) }).catch(() => null);
+  const response = await request(path, { method: "POST", body: JSON.stringify({ action, text }) }).catch(() => null);
   running.delete(action);
-  if (answer?.ok) toast((await answer.json()).message || `${label}: done.`, "good");
-  else toast(answer ? `${label}: ${await problem(answer)}` : `${label}: no answer came, so it may or may not be done.`, "bad");
+  if (response?.ok) toast((await response.json()).message || `${label}: done.`, "good");
+  else toast(response ? `${label}: ${await problem(response)}` : `${label}: no response came, so it may or may not be done.`, "bad");
   if (sessionStorage.token) watch({ isNew: main.ariaBusy === "true" });
 }
 
@@ -213,7 +213,7 @@ const BUTTONS = {
   toggle: (button) => (button.ariaExpanded = String(button.ariaExpanded !== "true")),
   cancel: () => dialog.close(),
   confirm: () => dialog.close("confirm"),
-  leave: () => request("session", { method: "DELETE" }).finally(() => askForKey()),
+  leave: () => request("session", { method: "DELETE" }).finally(() => promptForKey()),
   theme() {
     const root = document.documentElement, system = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
     localStorage.theme = root.dataset.theme = (root.dataset.theme ?? system) === "dark" ? "light" : "dark";

@@ -43,7 +43,7 @@ const CELLS = {
 };
 
 export function cell(value, folds = false) {
-  if (Array.isArray(value)) return html("span", { class: "cells" }, value.map((each) => html("span", {}, cell(each, folds))));
+  if (Array.isArray(value)) return html("span", { class: "cells" }, value.map((part) => html("span", {}, cell(part, folds))));
   if (typeof value === "number") return number(value);
   return value?.kind ? CELLS[value.kind](value, folds) : (value ?? "");
 }
@@ -73,13 +73,13 @@ const scrolling = (label, ...content) => html("div", { class: "scroll", tabindex
 function table({ title, columns, rows, empty = "None.", actions = [] }, { filter = "", sort, descending, all }) {
   if (!rows.length) return card(title, false, html("p", { class: "empty" }, empty));
   const words = filter.toLowerCase();
-  const found = words ? rows.filter((row) => plain(row).toLowerCase().includes(words)) : [...rows];
+  const matches = words ? rows.filter((row) => plain(row).toLowerCase().includes(words)) : [...rows];
   if (sort !== undefined) {
     collator ??= new Intl.Collator(undefined, { numeric: true });
     const compare = (a, b) => (typeof a === "number" && typeof b === "number" ? a - b : collator.compare(a, b));
-    found.sort((a, b) => compare(plain(a[sort]), plain(b[sort])) * (descending ? -1 : 1));
+    matches.sort((a, b) => compare(plain(a[sort]), plain(b[sort])) * (descending ? -1 : 1));
   }
-  const shown = all ? found : found.slice(0, ROWS_AT_FIRST);
+  const shown = all ? matches : matches.slice(0, ROWS_AT_FIRST);
   const kinds = columns.map((_, at) => rows.some((row) => typeof row[at] === "number") && "number");
   const order = descending ? "descending" : "ascending";
   const head = columns.map((name, at) =>
@@ -90,14 +90,14 @@ function table({ title, columns, rows, empty = "None.", actions = [] }, { filter
   })));
   const label = `Filter ${rows.length} rows`;
   const search = (filter || rows.length >= FILTER_FROM_ROWS) && html("input", { type: "search", "aria-label": label, placeholder: label });
-  return card(title, (search || actions.length > 0) && html("div", { class: "buttons" }, search, actions.map((each) => cell(each))),
+  return card(title, (search || actions.length > 0) && html("div", { class: "buttons" }, search, actions.map((action) => cell(action))),
     scrolling(title || "Table", html("table", {}, html("thead", {}, html("tr", {}, head)), html("tbody", {}, body))),
-    found.length > shown.length && html("p", { class: "empty" }, html("button", { "data-all": true }, `Show all ${number(found.length)}`)),
-    !found.length && html("p", { class: "empty" }, "No row contains this text."));
+    matches.length > shown.length && html("p", { class: "empty" }, html("button", { "data-all": true }, `Show all ${number(matches.length)}`)),
+    !matches.length && html("p", { class: "empty" }, "No row contains this text."));
 }
 
 function line(kind, numbers, text) {
-  return html("div", { class: `line ${kind}` }, numbers.map((each) => html("span", { class: "at", "data-at": each })), html("span", {}, text || " "));
+  return html("div", { class: `line ${kind}` }, numbers.map((lineNumber) => html("span", { class: "at", "data-at": lineNumber })), html("span", {}, text || " "));
 }
 
 function diff(lines) {
@@ -108,13 +108,13 @@ function diff(lines) {
     if (text.startsWith("diff --git ")) {
       // A name may be quoted, and may contain " b/". If the two names differ, both are shown.
       const name = /^diff --git "?a\/(.*?)"? "?b\/\1"?$/.exec(text)?.[1] ?? text.slice("diff --git ".length);
-      files.push((file = { name, lines: [], added: 0, removed: 0, begun: false }));
+      files.push((file = { name, lines: [], added: 0, removed: 0, inHunk: false }));
     } else if (!file) {
       continue;
     } else if (hunk) {
-      [before, after, file.begun] = [+hunk[1], +hunk[2], true];
+      [before, after, file.inHunk] = [+hunk[1], +hunk[2], true];
       file.lines.push(line("hunk", ["", ""], text));
-    } else if (!file.begun || text[0] === "\\") {
+    } else if (!file.inHunk || text[0] === "\\") {
       if (!/^(index |--- |\+\+\+ )/.test(text)) file.lines.push(line("hunk", ["", ""], text));
     } else {
       const kind = { "+": "added", "-": "removed" }[text[0]] ?? "";
@@ -133,7 +133,7 @@ function text({ title, text: content, style = "prose" }) {
   // A reversed column starts at its end, and stays there while the log grows.
   if (style === "log") return card(title, false, html("div", { class: "log" }, scrolling(title, html("pre", {}, content.replace(/\x1b\[[\d;]*[A-Za-z]/g, "")))));
   const every = content.replace(/\n$/, "").split("\n"), lines = every.slice(0, LINES_MAX);
-  const numbered = () => scrolling(title, html("div", { class: "lines" }, lines.map((each, at) => line("", [at + 1], each))));
+  const numbered = () => scrolling(title, html("div", { class: "lines" }, lines.map((content, at) => line("", [at + 1], content))));
   return card(title, false, style === "diff" ? diff(lines) : numbered(),
     every.length > lines.length && html("p", { class: "empty" }, `${number(every.length - lines.length)} more lines are not shown.`));
 }
@@ -145,7 +145,7 @@ function stages({ title, stages: all }) {
   const stage = ({ name, status, steps, actions = [] }) => html("li", { class: `stage ${status.tone ?? ""}` },
     html("div", { class: "step" }, html("strong", {}, name), cell(status)),
     html("ul", {}, steps.map(step)),
-    actions.length > 0 && html("div", { class: "buttons" }, actions.map((each) => cell(each))));
+    actions.length > 0 && html("div", { class: "buttons" }, actions.map((action) => cell(action))));
   return [title && html("h2", {}, title), html("ol", { class: "stages" }, all.map(stage))];
 }
 

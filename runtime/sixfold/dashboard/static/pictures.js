@@ -9,8 +9,8 @@ let dagre, uPlot;
 
 /** Loads the libraries that `blocks` need. So the first view does not wait for others. */
 export async function prepare(blocks) {
-  if (blocks.some((each) => each?.kind === "graph")) dagre ??= await import("./vendor/dagre.esm.js");
-  if (blocks.some((each) => each?.kind === "chart")) uPlot ??= (await import("./vendor/uPlot.min.js")).default;
+  if (blocks.some((block) => block?.kind === "graph")) dagre ??= await import("./vendor/dagre.esm.js");
+  if (blocks.some((block) => block?.kind === "chart")) uPlot ??= (await import("./vendor/uPlot.min.js")).default;
 }
 
 const shortened = (text) => (text.length > NAME_CHARS_MAX ? `${text.slice(0, NAME_CHARS_MAX - 1)}…` : text);
@@ -50,7 +50,7 @@ function curve(placed, from, to) {
 
 export function graph({ nodes, edges }, chosen) {
   const room = document.querySelector("#blocks").clientWidth;
-  const shape = JSON.stringify([room, nodes.map((each) => each.link.text), edges.map((each) => each.slice(0, 2))]);
+  const shape = JSON.stringify([room, nodes.map((node) => node.link.text), edges.map((edge) => edge.slice(0, 2))]);
   if (chosen.shape !== shape) Object.assign(chosen, { shape, placed: fitting(nodes, edges, room) });
   const { placed } = chosen, { width, height } = placed.graph();
   const drawn = nodes.map(({ link, detail = "", tone = "", round }, at) => {
@@ -71,7 +71,7 @@ export function graph({ nodes, edges }, chosen) {
 
 export function quorum({ nodes, durable_lsn, caption }, cell) {
   // The bars show the end of the log, where the nodes differ.
-  const lsns = nodes.map((each) => each.lsn), high = Math.max(durable_lsn, ...lsns), low = Math.min(durable_lsn, ...lsns);
+  const lsns = nodes.map((node) => node.lsn), high = Math.max(durable_lsn, ...lsns), low = Math.min(durable_lsn, ...lsns);
   const top = (lsn) => (!lsn ? 100 : high === low ? 16 : 76 - (60 * (lsn - low)) / (high - low));
   const bar = ({ name, status, lsn }) => html("li", { class: status.tone ?? false },
     svg("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" },
@@ -79,8 +79,8 @@ export function quorum({ nodes, durable_lsn, caption }, cell) {
       svg("rect", { class: "held", x: 22, width: 56, y: top(lsn), height: 100 - top(lsn) }),
       svg("line", { x1: 0, x2: 100, y1: top(durable_lsn), y2: top(durable_lsn) })),
     html("strong", {}, name), html("span", {}, `LSN ${number(lsn)}`), cell(status));
-  const zones = [...new Set(nodes.map((each) => each.zone))].map((zone) =>
-    html("div", { class: "zone" }, html("h3", {}, `Zone ${zone}`), html("ul", {}, nodes.filter((each) => each.zone === zone).map(bar))));
+  const zones = [...new Set(nodes.map((node) => node.zone))].map((zone) =>
+    html("div", { class: "zone" }, html("h3", {}, `Zone ${zone}`), html("ul", {}, nodes.filter((node) => node.zone === zone).map(bar))));
   return html("figure", { class: "quorum" }, html("div", { class: "zones" }, zones), html("figcaption", {}, `Quorum line: ${caption}`));
 }
 
@@ -98,7 +98,7 @@ export function chart({ title, times_s, values }, chosen) {
       height: CHART_HEIGHT,
       cursor: { y: false, drag: { x: false } },
       scales: { y: { range: (_plot, _low, high) => [0, high * 1.1 || 1] } },
-      axes: [{ ...axis, size: 28, space: 110, values: (_plot, ticks) => ticks.map((each) => clock.format(each * 1000)) }, axis],
+      axes: [{ ...axis, size: 28, space: 110, values: (_plot, ticks) => ticks.map((tick) => clock.format(tick * 1000)) }, axis],
       series: [{}, { label: title, stroke: "#5b6cf0", fill: "#5b6cf02b", width: 2, points: { show: false } }],
     }, [times_s, values], place));
     const sizes = new ResizeObserver(() => place.clientWidth && plot.setSize({ width: place.clientWidth, height: CHART_HEIGHT }));

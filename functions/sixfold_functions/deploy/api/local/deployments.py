@@ -46,7 +46,7 @@ async def pause(request: Request, *, deployment_id: str) -> None:
         raise UsageError(f"deployment {deployment_id} has already ended: {deployment.status}")
     if deployment.status == model.QUEUED:
         raise UsageError(
-            f"deployment {deployment_id} has not begun: it {deployment.reason}. Pause that one, or stop this"
+            f"deployment {deployment_id} has not started: it {deployment.reason}. Pause that one, or stop this"
         )
     await request.commit()
     await client.signal(request.process, deployment, "pause", source=_SOURCE)
