@@ -148,7 +148,7 @@ def container_engine() -> None:
 
 
 @pytest.fixture(params=["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
-def sandbox(request: pytest.FixtureRequest, tmp_path: Path) -> buses.BusLocation:
+def bus_location(request: pytest.FixtureRequest, tmp_path: Path) -> buses.BusLocation:
     """Each back end in turn."""
     if request.param == "kafka":
         return buses.BusLocation(f"kafka://{request.getfixturevalue('kafka_bootstrap')}", tmp_path)
@@ -156,12 +156,12 @@ def sandbox(request: pytest.FixtureRequest, tmp_path: Path) -> buses.BusLocation
 
 
 @pytest.fixture
-async def bus(sandbox: buses.BusLocation, names: naming.Names) -> AsyncIterator[Bus]:
+async def bus(bus_location: buses.BusLocation, names: naming.Names) -> AsyncIterator[Bus]:
     """An open bus; what the test made on a cluster is deleted after it."""
-    async with buses.open_bus(sandbox) as event_bus:
+    async with buses.open_bus(bus_location) as event_bus:
         yield event_bus
-        if sandbox.is_kafka:
-            await names.delete_all(sandbox)
+        if bus_location.is_kafka:
+            await names.delete_all(bus_location)
 
 
 @pytest.fixture

@@ -31,15 +31,15 @@ async def count(record: Record, ctx: Context) -> None:
 
 @pytest.mark.slow
 async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     topic, name = await create_topic(bus, names("visits")), names("count")
     function: AnyFunction = Function(
         name=name, handler=count, on=(), raw_topics=(topic,), tables=("visits",), emits=(shop.ReviewWanted,)
     )
     await bus.publish([NewRecord(topic, value, b"ada") for value in (b"welcome", b"unwelcome")])
-    own = Process(name=name, data_dir=sandbox.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
-    async with running_system(sandbox) as system, run_workers(own, [function]):
+    own = Process(name=name, data_dir=bus_location.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
+    async with running_system(bus_location) as system, run_workers(own, [function]):
         operator = sign_token(system)
 
         async def wait_for_page(page: str, *texts: str) -> object:

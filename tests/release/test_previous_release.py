@@ -45,7 +45,7 @@ def _newest(directory: Path) -> Any:
 
 
 class Machine:
-    """One release with its own data directory: a gateway, functions and some copies of the volume."""
+    """One release with its own data directory: a gateway, functions and some nodes of the volume."""
 
     def __init__(self, source: Path, directory: Path, bus: str, without: tuple[str, ...]) -> None:
         self.directory = directory
@@ -87,7 +87,7 @@ class Machine:
 
 @pytest.fixture
 def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
-    """The previous release and this one, on a broker of their own. A write quorum needs copies of both."""
+    """The previous release and this one, on a broker of their own. A write quorum needs nodes of both."""
     source = releases.unpack_previous(
         tmp_path / "source", "runtime", "events", "functions", "pyproject.toml", "README.md", "LICENSE"
     )

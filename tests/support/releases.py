@@ -17,8 +17,8 @@ from tests.conftest import missing
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-BEFORE_THE_FIRST = "f7afcf3a"
-"""Stands for the previous release until a commit has a tag such as `v0.1.0`."""
+BEFORE_THE_FIRST = "53e49ff9"
+"""Stands for the previous release until a commit has a tag such as `v0.1.0`. Move it only with a changelog entry."""
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:

@@ -40,10 +40,10 @@ DEADLINE_S = 60.0
 """A cluster takes a killed member for dead after ten seconds."""
 
 
-async def start(place: buses.BusLocation, *args: str) -> asyncio.subprocess.Process:
+async def start(bus_location: buses.BusLocation, *args: str) -> asyncio.subprocess.Process:
     """`sixfold run …`."""
-    system = ("--data-dir", str(place.data_dir), "--bus", place.url, "--app", CHECKPOINT_APP)
-    with (place.data_dir / "log").open("ab") as log:
+    system = ("--data-dir", str(bus_location.data_dir), "--bus", bus_location.url, "--app", CHECKPOINT_APP)
+    with (bus_location.data_dir / "log").open("ab") as log:
         return await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "sixfold", *system, "run", *args),
             stdin=asyncio.subprocess.DEVNULL,
@@ -52,9 +52,9 @@ async def start(place: buses.BusLocation, *args: str) -> asyncio.subprocess.Proc
         )
 
 
-def build_system(place: buses.BusLocation, bus: Bus, url: str = "") -> System:
-    process = Process(name="test", data_dir=place.data_dir, registry=Catalog(CAPABILITIES).registry, bus=bus)
-    return System(process, ShiftedClock(), url, place.data_dir)
+def build_system(bus_location: buses.BusLocation, bus: Bus, url: str = "") -> System:
+    process = Process(name="test", data_dir=bus_location.data_dir, registry=Catalog(CAPABILITIES).registry, bus=bus)
+    return System(process, ShiftedClock(), url, bus_location.data_dir)
 
 
 async def request_data_keys(
@@ -66,33 +66,33 @@ async def request_data_keys(
 
 
 @pytest.fixture
-async def bus(sandbox: buses.BusLocation) -> AsyncIterator[Bus]:
-    async with open_bus(sandbox.url, data_dir=sandbox.data_dir) as bus:
+async def bus(bus_location: buses.BusLocation) -> AsyncIterator[Bus]:
+    async with open_bus(bus_location.url, data_dir=bus_location.data_dir) as bus:
         await bus.create_topics(Catalog(CAPABILITIES).topics)
         yield bus
-        if sandbox.is_kafka:
-            await delete_topics(sandbox)
+        if bus_location.is_kafka:
+            await delete_topics(bus_location)
 
 
 @pytest.mark.slow
-async def test_a_killed_key_service_loses_no_audit_record_and_no_key(sandbox: buses.BusLocation, bus: Bus) -> None:
+async def test_a_killed_key_service_loses_no_audit_record_and_no_key(bus_location: buses.BusLocation, bus: Bus) -> None:
     """Each reply has its record, no call has two, and every data key opens after the last kill."""
-    system = build_system(sandbox, bus)
+    system = build_system(bus_location, bus)
     credentials = await StsService(system.process).create_operator_session("t")
     issued: list[tuple[str, DataKey]] = []
     stop = asyncio.Event()
-    worker = await start(sandbox, *SERVING)
+    worker = await start(bus_location, *SERVING)
     try:
         async with KmsClient(bus, credentials, clock=clocks.SystemClock(), timeout_s=DEADLINE_S) as client:
             await client.create_key(alias="alias/crash")
             requesters = [
                 asyncio.create_task(request_data_keys(client, issued, str(number), stop)) for number in range(8)
             ]
-            for _ in range(KILLS_KAFKA if sandbox.is_kafka else KILLS):
+            for _ in range(KILLS_KAFKA if bus_location.is_kafka else KILLS):
                 await wait_for_more_keys(issued, 25, requesters)
                 worker.kill()
                 await worker.wait()
-                worker = await start(sandbox, *SERVING)
+                worker = await start(bus_location, *SERVING)
             await wait_for_more_keys(issued, 1, requesters)
             stop.set()
             await asyncio.gather(*requesters)
@@ -110,7 +110,7 @@ async def test_a_killed_key_service_loses_no_audit_record_and_no_key(sandbox: bu
     assert set(reply_counts) <= audited
     # On a cluster links and replies may be stored without the state, then their requests are handled again (docs/internals/kms.md).
     repeated = len(records) - len({record["eventID"] for record in records})
-    assert sandbox.is_kafka or (max(reply_counts.values()), repeated) == (1, 0)
+    assert bus_location.is_kafka or (max(reply_counts.values()), repeated) == (1, 0)
     await system.process.resources.close()
 
 
@@ -143,15 +143,15 @@ async def encrypt_until(client: Any, key: str, request_ids: set[str], stop: asyn
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", ["embedded"], indirect=True)
-async def test_every_response_of_a_killed_gateway_is_in_the_trail(place: buses.BusLocation, bus: Bus) -> None:
+@pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
+async def test_every_response_of_a_killed_gateway_is_in_the_trail(bus_location: buses.BusLocation, bus: Bus) -> None:
     """A record without a reply there may be, a reply without a record not."""
-    token = credentials.read_token(credentials.bootstrap(place.data_dir))
+    token = credentials.read_token(credentials.bootstrap(bus_location.data_dir))
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
-    system = build_system(place, bus, f"http://127.0.0.1:{port}")
-    worker = await start(place, "kms.serve", "kms.record-uses")
-    gateway = await start(place, "gateway", "--port", port)
+    system = build_system(bus_location, bus, f"http://127.0.0.1:{port}")
+    worker = await start(bus_location, "kms.serve", "kms.record-uses")
+    gateway = await start(bus_location, "gateway", "--port", port)
     stop, request_ids = asyncio.Event(), set[str]()
     try:
         kms = principals.client(system, "kms", {"AccessKeyId": "bootstrap", "SecretAccessKey": token}, "local")
@@ -162,7 +162,7 @@ async def test_every_response_of_a_killed_gateway_is_in_the_trail(place: buses.B
             await eventually(lambda: len(request_ids) >= enough, "data keys are issued", DEADLINE_S)  # noqa: B023
             gateway.kill()
             await gateway.wait()
-            gateway = await start(place, "gateway", "--port", port)
+            gateway = await start(bus_location, "gateway", "--port", port)
         stop.set()
         await asyncio.gather(*requesters)
 

@@ -59,10 +59,10 @@ async def key_material(system: System) -> list[bytes]:
 
 @pytest.mark.slow
 async def test_no_secret_is_in_any_record_file_or_log(
-    sandbox: buses.BusLocation, capfd: pytest.CaptureFixture[str]
+    bus_location: buses.BusLocation, capfd: pytest.CaptureFixture[str]
 ) -> None:
     secrets: list[bytes] = []
-    async with running_system(sandbox) as system:
+    async with running_system(bus_location) as system:
         await system.create_issuer()
         await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}])
         await system.create_key()
@@ -87,14 +87,14 @@ async def test_no_secret_is_in_any_record_file_or_log(
             for topic in await system.bus.topics()
             for record in await system.records(topic)
         }
-        while_running = read_files(sandbox.data_dir, but={get_file_path(sandbox.data_dir)})
+        while_running = read_files(bus_location.data_dir, but={get_file_path(bus_location.data_dir)})
     output = capfd.readouterr()
-    after = read_files(sandbox.data_dir, but={get_file_path(sandbox.data_dir)})
+    after = read_files(bus_location.data_dir, but={get_file_path(bus_location.data_dir)})
     assert len(secrets) > 10
     assert any("kms.replies" in name for name in records)
     for places in (records, while_running, after, {"output": (output.out + output.err).encode()}):
         assert find_leaks(secrets, places) == []
-    root_file = {"root": get_file_path(sandbox.data_dir).read_bytes()}
+    root_file = {"root": get_file_path(bus_location.data_dir).read_bytes()}
     assert find_leaks([base64.b64decode(root_key)], root_file), "the search finds what is there"
 
 

@@ -28,13 +28,13 @@ def schema(name: str, *fields: str) -> dict[str, Any]:
     return {"type": "record", "name": name, "fields": schema_fields}
 
 
-async def test_a_gateway_that_starts_again_knows_everything(sandbox: buses.BusLocation) -> None:
+async def test_a_gateway_that_starts_again_knows_everything(bus_location: buses.BusLocation) -> None:
     subject, name = f"again-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
-    async with local_server.serve_registry(sandbox) as first:
+    async with local_server.serve_registry(bus_location) as first:
         ids = [(await first.register(subject, schema(name, *"abc"[:count])))["id"] for count in (1, 2, 3)]
         await first.request("DELETE", f"/subjects/{subject}/versions/2")
         await first.request("PUT", f"/config/{subject}", {"compatibility": "FORWARD"})
-    async with local_server.serve_registry(sandbox) as second:
+    async with local_server.serve_registry(bus_location) as second:
         assert await second.request("GET", f"/subjects/{subject}/versions") == [1, 3]
         assert await second.request("GET", f"/config/{subject}") == {"compatibilityLevel": "FORWARD"}
         for identifier in ids:
@@ -42,9 +42,9 @@ async def test_a_gateway_that_starts_again_knows_everything(sandbox: buses.BusLo
         assert (await second.register(subject, schema(name, *"abc")))["version"] == 3
 
 
-async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(sandbox: buses.BusLocation) -> None:
+async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(bus_location: buses.BusLocation) -> None:
     subject, name = f"race-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
-    async with local_server.serve_registry(sandbox) as one, local_server.serve_registry(sandbox) as two:
+    async with local_server.serve_registry(bus_location) as one, local_server.serve_registry(bus_location) as two:
         await one.request("PUT", f"/config/{subject}", {"compatibility": "NONE"})
         responses = await asyncio.gather(
             *((one, two)[number % 2].register(subject, schema(name, f"field_{number}")) for number in range(12))

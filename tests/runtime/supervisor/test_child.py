@@ -241,7 +241,7 @@ def test_a_member_name_is_valid_in_kafka_and_differs_between_data_directories(tm
         assert one != two
 
 
-async def test_a_process_has_a_stable_member_name_on_kafka(sandbox: buses.BusLocation) -> None:
+async def test_a_process_has_a_stable_member_name_on_kafka(bus_location: buses.BusLocation) -> None:
     member_names: list[str | None] = []
 
     async def run(process: Process) -> None:
@@ -249,10 +249,10 @@ async def test_a_process_has_a_stable_member_name_on_kafka(sandbox: buses.BusLoc
 
     process_entrypoint = entrypoint.Entrypoint(
         name="run.orders",
-        data_dir=sandbox.data_dir,
+        data_dir=bus_location.data_dir,
         registry=TypeRegistry([]),
         run=run,
-        bus_url=sandbox.url,
+        bus_url=bus_location.url,
         is_singleton=False,
     )
     await entrypoint.run_process(process_entrypoint)
@@ -261,7 +261,7 @@ async def test_a_process_has_a_stable_member_name_on_kafka(sandbox: buses.BusLoc
         await entrypoint.run_process(process_entrypoint)
     assert member_names[2] == "mine"
     assert member_names[0] == member_names[1]
-    assert (member_names[0] is not None) is sandbox.is_kafka
+    assert (member_names[0] is not None) is bus_location.is_kafka
 
 
 async def test_only_the_process_that_holds_the_lock_is_stopped(tmp_path: Path) -> None:

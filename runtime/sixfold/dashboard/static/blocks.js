@@ -152,7 +152,7 @@ function stages({ title, stages: all }) {
 export const BLOCKS = {
   tiles: ({ tiles }) => html("dl", { class: "tiles" }, tiles.map(({ label, value, tone }) =>
     html("div", { class: `card ${tone ?? ""}` }, html("dt", {}, label), html("dd", {}, cell(value) || "–")))),
-  facts: ({ title, facts }) => card(title, false, html("dl", { class: "facts" }, Object.entries(facts)
+  descriptionlist: ({ title, facts }) => card(title, false, html("dl", { class: "facts" }, Object.entries(facts)
     .filter(([, value]) => value !== null && value.length !== 0 && value.text !== "")
     .map(([name, value]) => [html("dt", {}, name), html("dd", {}, cell(value))]))),
   note: ({ text: content, tone }) => html("p", { class: `note ${tone ?? ""}` }, cell(content)),

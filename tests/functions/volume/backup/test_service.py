@@ -128,12 +128,12 @@ async def test_an_invalid_retention_is_rejected(tmp_path: Path, days: str) -> No
 
 @pytest.mark.slow
 async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
-    tmp_path: Path, sandbox: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, bus_location: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     in_process_cluster.collect_soon(monkeypatch, 20_000)
     written: list[bytes] = []
-    async with buses.open_bus(sandbox) as bus:
+    async with buses.open_bus(bus_location) as bus:
         volume = InProcessVolume(bus, tmp_path, names("p"))
         again = InProcessVolume(bus, tmp_path, names("r"))
         await volume.start(*placement.NODES)
@@ -180,8 +180,8 @@ async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
         async with again.client() as client:
             assert (await client.read(1, len(written))).payloads == expected
         await again.close()
-        if sandbox.is_kafka:
-            await names.delete_all(sandbox)
+        if bus_location.is_kafka:
+            await names.delete_all(bus_location)
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from sixfold.bus.base import (
 
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_a_commit_stores_records_rows_and_offsets(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
     """Of several partitions and tables, while the same consumer commits other partitions."""
     topic, output = await create_topic(bus, names("t"), 4), await create_topic(bus, names("out"), 2)
@@ -47,7 +47,7 @@ async def test_a_commit_stores_records_rows_and_offsets(
     await waiting.wait_until_equal(lambda: bus.committed(names("g")), dict.fromkeys(partitions, 3))
     records = sorted(await read_records(bus, output, 6, 2), key=lambda record: record.partition)
     assert values(records) == [1, 2, 3, 1, 2, 3]
-    async with buses.open_bus(sandbox) as elsewhere, elsewhere.assign(partitions, group=names("g")) as reader:
+    async with buses.open_bus(bus_location) as elsewhere, elsewhere.assign(partitions, group=names("g")) as reader:
         rows = [await reader.scan_rows(table, number) for table in "ab" for number in range(4)]
     assert rows == [[(b"step", b"3")]] * 8
 

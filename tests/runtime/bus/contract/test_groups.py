@@ -242,7 +242,7 @@ async def test_a_cancelled_publish_stores_a_record_at_most_once(bus: Bus, names:
 
 
 async def test_a_closed_consumer_or_bus_raises_an_error(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     topic = await create_topic(bus, names("t"))
     partition = TopicPartition(topic, 0)
@@ -254,8 +254,8 @@ async def test_a_closed_consumer_or_bus_raises_an_error(
             await consumer.commit(offsets={partition: 1})
         async with consumer:
             pass
-    async with buses.open_bus(sandbox) as other:
-        assert other.url == sandbox.url
+    async with buses.open_bus(bus_location) as other:
+        assert other.url == bus_location.url
         await other.publish([NewRecord(topic, b"1")])
     with pytest.raises(errors.SixfoldError):
         await other.publish([NewRecord(topic, b"2")])
@@ -266,11 +266,11 @@ async def test_a_closed_consumer_or_bus_raises_an_error(
 
 
 async def test_a_survivor_continues_from_the_last_commit_of_a_killed_member(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     topic, group = await create_topic(bus, names("t"), 2), names("g")
     async with (
-        members.join_group(sandbox, group, [topic]) as member,
+        members.join_group(bus_location, group, [topic]) as member,
         waiting.member(bus, group, [topic], 1) as survivor,
     ):
         (partition,) = await member.wait_for_assignment(1)
@@ -283,13 +283,13 @@ async def test_a_survivor_continues_from_the_last_commit_of_a_killed_member(
 
 
 async def test_a_member_killed_in_an_atomic_commit_stores_all_or_nothing(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     topic, output, group = await create_topic(bus, names("t")), await create_topic(bus, names("out")), names("g")
     partition = TopicPartition(topic, 0)
     for first, kill_at in ((0, 40), (150, 180)):
         await publish_numbers(bus, topic, first, 150)
-        async with members.join_group(sandbox, group, [topic], member="copier") as member:
+        async with members.join_group(bus_location, group, [topic], member="copier") as member:
             copying = asyncio.create_task(member.call("copy", output=output))
 
             async def has_reached_goal(goal: int = kill_at) -> bool:
@@ -307,17 +307,17 @@ async def test_a_member_killed_in_an_atomic_commit_stores_all_or_nothing(
 
 
 async def test_a_static_member_keeps_its_partitions_until_its_session_times_out(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic, group, moves = await create_topic(bus, names("t"), 4), names("g"), Recorder()
     async with (
-        members.join_group(sandbox, group, [topic], member="host.f.0") as first,
+        members.join_group(bus_location, group, [topic], member="host.f.0") as first,
         waiting.member(bus, group, [topic], 2, listener=moves, member="host.f.1") as survivor,
     ):
         first_assignment, survivor_assignment = await first.wait_for_assignment(2), survivor.assignment()
         moves.calls.clear()
         await first.kill()
-        async with members.join_group(sandbox, group, [topic], member="host.f.0") as second:
+        async with members.join_group(bus_location, group, [topic], member="host.f.0") as second:
             await waiting.wait_until_equal(lambda: second.call("assignment"), first_assignment)
             assert survivor.assignment() == survivor_assignment
             assert {event for event, _ in moves.calls} <= {"assigned"}

@@ -52,12 +52,12 @@ async def test_deleting_a_topic_deletes_its_records_and_committed_offsets(bus: B
 
 
 async def test_publishing_to_a_topic_that_another_bus_deleted_stores_nothing(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     surviving, deleted = await create_topic(bus, names("stays")), await create_topic(bus, names("goes"))
     both = [NewRecord(surviving, b"x"), NewRecord(deleted, b"x")]
     await bus.publish(both)
-    async with buses.open_bus(sandbox) as elsewhere:
+    async with buses.open_bus(bus_location) as elsewhere:
         await elsewhere.delete_topic(deleted)
     with pytest.raises(UnknownTopicError, match=deleted):
         await bus.publish(both)
@@ -105,7 +105,7 @@ async def test_altering_a_topic_keeps_its_records(bus: Bus, names: naming.Names)
 
 @pytest.mark.parametrize("by_channel", [False, True])
 async def test_a_new_record_bytes_max_applies_soon(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names, *, by_channel: bool
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, by_channel: bool
 ) -> None:
     topic = await create_topic(bus, names("limit"))
     spec, large = (await bus.topics())[topic], [NewRecord(topic, bytes(1_200_000))]
@@ -116,7 +116,7 @@ async def test_a_new_record_bytes_max_applies_soon(
             return True
         return False
 
-    async with buses.open_bus(sandbox) as other, other.channel(TopicPartition(topic, 0)) as channel:
+    async with buses.open_bus(bus_location) as other, other.channel(TopicPartition(topic, 0)) as channel:
         assert not await is_accepted()
         await bus.alter_topic(msgspec.structs.replace(spec, record_bytes_max=1_500_000))
         await waiting.eventually(is_accepted, "the larger record is taken")
@@ -124,11 +124,13 @@ async def test_a_new_record_bytes_max_applies_soon(
         assert not await is_accepted()
 
 
-async def test_new_partitions_are_found_by_every_bus(sandbox: buses.BusLocation, bus: Bus, names: naming.Names) -> None:
+async def test_new_partitions_are_found_by_every_bus(
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
+) -> None:
     topic, group = await create_topic(bus, names("grow")), names("group")
     await publish_numbers(bus, topic, 0, 1)
     assert await bus.lag(group, [topic]) == {TopicPartition(topic, 0): 1}
-    async with buses.open_bus(sandbox) as other:
+    async with buses.open_bus(bus_location) as other:
         await other.alter_topic(msgspec.structs.replace((await bus.topics())[topic], partitions=3))
         await publish_numbers(other, topic, 1, 1, partition=2)
         lag = {partition.partition: count for partition, count in (await bus.lag(group, [topic])).items()}
@@ -260,7 +262,7 @@ async def test_a_large_batch_is_stored_completely_and_in_order(bus: Bus, names: 
 
 
 async def test_concurrent_publishers_keep_their_own_order(
-    sandbox: buses.BusLocation, bus: Bus, names: naming.Names
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
     topic = await create_topic(bus, names("concurrent"), 2)
 
@@ -268,7 +270,7 @@ async def test_concurrent_publishers_keep_their_own_order(
         for i in range(30):
             await connection.publish([NewRecord(topic, b"%d:%04d" % (publisher, i), partition=publisher % 2)])
 
-    async with buses.open_bus(sandbox) as other:
+    async with buses.open_bus(bus_location) as other:
         await asyncio.gather(*(publish((bus, other)[publisher // 2 % 2], publisher) for publisher in range(16)))
     received_records = await read_records(bus, topic, 16 * 30, 2)
     for publisher in range(16):
