@@ -92,7 +92,7 @@ async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> N
     await visit.frequent("Pipelines", "web", "web-service", shows="Log of web-service")
     await visit.scene.sixfold("stop", "volume.storage.c2")
     await visit.scene.sixfold("volume", "append", "--data", "second")
-    await visit.frequent("Volumes", shows="Writes go on, but c2 is down", picture="volume")
+    await visit.frequent("Volumes", shows="Writes continue, but c2 is down", picture="volume")
     await visit.scene.sixfold("start", "volume.storage.c2")
 
 
