@@ -51,8 +51,8 @@ def create_app(
             routes.extend(capability.resolve(installed_capability.routes)(gateway))
     aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected)
     if gateway.aws:
-        # Public, because the endpoint authorizes each operation itself.
-        routes.append(Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
+        # Public, because the endpoint authorizes each operation itself. First, because routes are tried in order.
+        routes.insert(0, Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
         routes.append(Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user")))
     names = HostNames(os.environ, url)
     verifier = Verifier(process.data_dir, process.clock)

@@ -77,7 +77,6 @@ class Authentication:
         headers = Headers(scope=scope)
         self._names.check(headers.get("host"), (scope.get("server") or ("",))[0])
         header = headers.get("authorization", "")
-        public = any(route.matches(scope)[0] is Match.FULL for route in self._public)
         if header.startswith(sigv4.ALGORITHM) or (not header and is_presigned(scope)):
             scope["principal"], receive = await self._signatures.authenticate(header, scope, receive)
             return receive
@@ -92,7 +91,7 @@ class Authentication:
         if user and principal is None:
             principal = await self._authenticate_user(user, password, scope)
         scope["principal"] = principal
-        if principal is not None or public:
+        if principal is not None or any(route.matches(scope)[0] is Match.FULL for route in self._public):
             return receive
         reason = "invalid credential" if header else "missing credential"
         raise Problem(

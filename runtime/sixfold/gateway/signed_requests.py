@@ -73,6 +73,7 @@ class SignatureAuthenticator:
         scope["aws_region"], scope["aws_service"] = claim.signed.region, claim.signed.service
         if not header:
             body = claim.request.query.encode()
+        scope["aws_body"] = body
         return claim.principal, _replay_body(body, receive)
 
     async def _look_up_key(self, header: str, request: sigv4.Request) -> UnverifiedRequest:

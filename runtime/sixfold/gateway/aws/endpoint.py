@@ -328,6 +328,9 @@ def _parse_target(headers: Mapping[str, str], body: bytes) -> tuple[Codec, Reque
 
 
 async def _read_body(request: Request, bytes_max: int) -> bytes:
+    signed_body: bytes | None = request.scope.get("aws_body")  # the signature's check has read it
+    if signed_body is not None and len(signed_body) <= bytes_max:
+        return signed_body
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
