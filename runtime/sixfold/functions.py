@@ -136,7 +136,7 @@ NAMED_TIMERS_TABLE = "sixfold-named-timers"
 P = ParamSpec("P")
 R = TypeVar("R")
 
-Ordering = Literal["partition", "key", "none"]
+Ordering = Literal["partition", "key", "none", "time"]
 DecryptErrorPolicy = Literal["error", "keep"]
 Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
 StartName = Literal["earliest", "latest"]
@@ -169,6 +169,8 @@ class Function(Generic[P, R]):
     of their own topics."""
     ordering: Ordering = "partition"
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
+    delay_s: float = 1.0
+    """With `ordering="time"`: how long an event waits for earlier events that have not reached the log yet."""
     concurrency: int = 1
     """Maximum number of handlers that run at once in a worker, over all partitions. With `ordering="partition"`, at
     most one per partition."""

@@ -21,6 +21,7 @@ from sixfold.bus.reader import TopicView
 from sixfold.errors import SixfoldError
 from sixfold.files.content_store import DirectoryObjects
 from sixfold.telemetry import tracing
+from sixfold.topology import Topology
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 
@@ -84,6 +85,8 @@ class Process:
 
     None without a supervisor. Handler calls that this interrupts count as attempts: see `state/journal.py`.
     """
+    topology: Topology = field(default_factory=Topology)
+    """All functions of the application, also those that run in other processes."""
     resources: Resources = field(init=False)
 
     def __post_init__(self) -> None:
