@@ -11,6 +11,7 @@ from __future__ import annotations
 import datetime
 import functools
 import hashlib
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -30,6 +31,10 @@ CONTENT_TYPES: dict[Format, bytes] = {
     "protobuf": b"application/protobuf",
 }
 _STRUCTURED = b"application/cloudevents"
+_MILLISECOND_CHARS = len("2014-11-12T17:00:00.000")
+_SUBMILLISECONDS = re.compile(rb"(\d{1,6})(?:Z|\+00:00)")
+_TIME_MS_END = 253_402_300_800_000
+"""The start of the year 10000, which RFC 3339 cannot express."""
 
 
 class Attributes(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -205,6 +210,27 @@ def get_identity(headers: Iterable[Header], value: bytes | None = None) -> bytes
     return None if event is None else f"{event.source}\0{event.id}".encode()
 
 
+def get_time_us(headers: Iterable[Header], timestamp_ms: int) -> int:
+    """Returns the time at which a record was published, in Unix microseconds.
+
+    This is its header `ce_time`, if that is a time in UTC in the millisecond of the record's timestamp. Otherwise it is
+    the timestamp: another producer may use the header for the time at which something happened.
+    """
+    for name, value in headers:
+        if name == "ce_time":
+            if value is not None and value[:_MILLISECOND_CHARS] == _format_millisecond(timestamp_ms):
+                return timestamp_ms * 1000 + _parse_microsecond(value[_MILLISECOND_CHARS:])
+            break
+    return timestamp_ms * 1000
+
+
+@functools.lru_cache(maxsize=2048)
+def _parse_microsecond(text: bytes) -> int:
+    """Parses the end of an RFC 3339 time in UTC, after its milliseconds. Returns 0 to 999; 0 for invalid text."""
+    match = _SUBMILLISECONDS.fullmatch(text)
+    return 0 if match is None else int(match[1][:3].ljust(3, b"0"))
+
+
 def build_source_key(topic: str, partition: int, offset: int, attributes: Attributes | None = None) -> str:
     """Returns a text that identifies an incoming event. The ids of the resulting events are derived from this text.
 
@@ -229,6 +255,12 @@ def derive_event_id(function: str, cause: str, index: int) -> str:
 def format_rfc3339(time_ms: int) -> bytes:
     """Formats `time_ms` as RFC 3339 in UTC with milliseconds, for example 2014-11-12T17:00:00.000Z."""
     return b"%b.%03dZ" % (_format_second(time_ms // 1000), time_ms % 1000)
+
+
+@functools.lru_cache(maxsize=64)
+def _format_millisecond(time_ms: int) -> bytes | None:
+    """Formats `time_ms` as RFC 3339 in UTC, without the zone. Returns None for a time before 1970 or after 9999."""
+    return format_rfc3339(time_ms)[:-1] if 0 <= time_ms < _TIME_MS_END else None
 
 
 @functools.lru_cache(maxsize=1024)

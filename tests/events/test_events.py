@@ -365,3 +365,22 @@ def test_a_missing_encrypted_field_has_its_default_after_decryption() -> None:
     decoded = reader.decode_as(NewerPaid, value)
     assert isinstance(decoded, NewerPaid)
     assert msgspec.to_builtins([decoded.card, decoded.limit]) == [{"encrypted": "eA=="}, {"encrypted": ""}]
+
+
+@pytest.mark.parametrize(
+    ("ce_time", "timestamp_ms", "microsecond"),
+    [
+        (b"2014-11-12T17:00:00.123456Z", 1415811600123, 456),
+        (b"2014-11-12T17:00:00.123456789+00:00", 1415811600123, 456),
+        (b"2014-11-12T17:00:00.1234Z", 1415811600123, 400),
+        (b"2014-11-12T17:00:00.123Z", 1415811600123, 0),
+        (b"2014-11-12T17:00:00.123456Z", 1415811600124, 0),
+        (b"2014-11-12T17:00:00.123456+01:00", 1415811600123, 0),
+        (b"2014-11-12T17:00:00.123-45Z", 1415811600123, 0),
+        (b"\xff", -1, 0),
+        (b"", 2**63 - 1, 0),
+        (None, 0, 0),
+    ],
+)
+def test_ce_time_only_refines_the_timestamp(ce_time: bytes | None, timestamp_ms: int, microsecond: int) -> None:
+    assert cloudevents.get_time_us([("ce_time", ce_time)], timestamp_ms) == timestamp_ms * 1000 + microsecond

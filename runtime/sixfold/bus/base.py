@@ -436,6 +436,14 @@ class Bus(Protocol):
 
     async def offsets(self, partition: TopicPartition) -> Offsets: ...
 
+    async def written_offsets(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, Offsets]:
+        """Returns the start offset and the high watermark of each partition. The result never comes from a cache.
+
+        Every record that was stored before this call lies below the high watermark. The end that `offsets` returns may
+        be lower: it stops at the first record of an open transaction. `Consumer.position` reaches the high watermark
+        when these transactions have ended.
+        """
+
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
         """Offset of the first record with `timestamp_ms` or a later timestamp; the end if there is none."""
 
@@ -456,6 +464,12 @@ class Bus(Protocol):
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         """The committed offsets of a group."""
+
+    async def committed_metadata(self, group: str) -> dict[TopicPartition, str]:
+        """Returns the text that a group committed with each of its offsets; empty for an offset without a text.
+
+        The caller need not be a member of the group.
+        """
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
         """Number of records that the group has not committed, by partition.

@@ -263,13 +263,13 @@ class Fetcher:
 
     def _is_blocked(self, partition: Partition) -> bool:
         """Whether too many records cannot be committed because an earlier record of `partition` is unfinished."""
-        return partition.watermark.span >= self._settings.span_records_max
+        return partition.offset_tracker.span >= self._settings.span_records_max
 
     def _log_blocked(self) -> None:
         """Logs a warning, from time to time, for each failing record that keeps its partition paused."""
         now_s = self._clock.monotonic()
         for partition in self._paused:
-            offset = partition.watermark.lowest
+            offset = partition.offset_tracker.lowest
             if (
                 offset is None
                 or not self._is_blocked(partition)
@@ -284,5 +284,5 @@ class Fetcher:
                 function=self._function,
                 record=f"{partition.tp.topic}:{partition.tp.partition}:{offset}",
                 attempt=partition.attempts.get(offset, 0) + 1,
-                behind=partition.watermark.span - 1,
+                behind=partition.offset_tracker.span - 1,
             )

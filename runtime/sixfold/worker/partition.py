@@ -357,13 +357,13 @@ class Partition:
         "journal_number",
         "next_offset",
         "offset_advanced",
+        "offset_tracker",
         "owned",
         "paused",
         "state",
         "suspects",
         "tables",
         "tp",
-        "watermark",
     )
 
     def __init__(
@@ -393,7 +393,7 @@ class Partition:
         self.owned = True
         """False after the partition was revoked. Its results must not be committed then."""
         self.paused = False
-        self.watermark = OffsetTracker()
+        self.offset_tracker = OffsetTracker()
         self.next_offset = 0
         self.highest = -1
         """Highest offset for which a handler was called."""
@@ -421,7 +421,7 @@ class Partition:
         if not records:
             return records
         self.next_offset = records[-1].offset + 1
-        self.watermark.start([record.offset for record in records])
+        self.offset_tracker.start([record.offset for record in records])
         if self._finished_ranges:
             records = self._without_finished(records)
         self.backlog_records += len(records)
@@ -432,7 +432,7 @@ class Partition:
         """Notes that the worker has fetched all records of this partition below `offset`."""
         if offset <= self.base or (self._finished_ranges and self._finished_ranges[-1][1] > offset):
             return  # nothing is new, or a commit without the metadata would forget records that finished out of order
-        if self.watermark.read_to(offset):
+        if self.offset_tracker.read_to(offset):
             self.offset_advanced = True
 
     def _without_finished(self, records: Sequence[Record]) -> Sequence[Record]:
@@ -463,7 +463,7 @@ class Partition:
         self.backlog_bytes -= (
             RECORD_BYTES if value is None else len(value) + RECORD_BYTES
         )  # as in `estimate_backlog_bytes`
-        if self.watermark.finish(record.offset):
+        if self.offset_tracker.finish(record.offset):
             self.offset_advanced = True
         else:
             self.is_note_outdated = True
@@ -495,18 +495,18 @@ class Partition:
         The text lists the records after that offset that are already finished, and the failed attempts of other
         records.
         """
-        if not (self.watermark.has_gap or self.attempts or self._finished_ranges):
+        if not (self.offset_tracker.has_gap or self.attempts or self._finished_ranges):
             return ""
         unread = max(self.next_offset, self.position)
         inherited = [(max(first, unread), end) for first, end in self._finished_ranges if end > unread]
         texts = (
-            offset_metadata.encode(self.position, itertools.chain(self.watermark.iter_ranges(), inherited)),
+            offset_metadata.encode(self.position, itertools.chain(self.offset_tracker.iter_ranges(), inherited)),
             offset_metadata.encode_attempts(self.position, self.attempts),
         )
         return ";".join(filter(None, texts))
 
     def _finish(self, offset: int) -> None:
-        if self.watermark.finish(offset):
+        if self.offset_tracker.finish(offset):
             self.offset_advanced = True
         else:
             self.is_note_outdated = True
@@ -514,7 +514,7 @@ class Partition:
     @property
     def position(self) -> int:
         """The offset that may be committed: all records below it are finished."""
-        return self.base if self.watermark.position is None else self.watermark.position
+        return self.base if self.offset_tracker.position is None else self.offset_tracker.position
 
     @property
     def has_gap(self) -> bool:
@@ -522,7 +522,7 @@ class Partition:
 
         If the worker gave up the partition now, the next worker might repeat records that have started.
         """
-        lowest = self.watermark.lowest
+        lowest = self.offset_tracker.lowest
         return lowest is not None and lowest <= self.highest
 
     def fills_gap(self, record: Record, attempt: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
@@ -96,6 +97,14 @@ class EmbeddedBus:
     async def offsets(self, partition: TopicPartition) -> Offsets:
         return await self._topic_cache.offsets(partition)
 
+    async def written_offsets(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, Offsets]:
+        async def fetch_ranges() -> list[Offsets]:
+            partition_ids = [await self._topic_cache.get_partition_id(partition) for partition in partitions]
+            return await self._topic_cache.fetch_ranges(partition_ids)
+
+        ranges = await self._topic_cache.retry_if_stale(fetch_ranges)
+        return dict(zip(partitions, ranges, strict=True))
+
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
         return await self._topic_cache.offset_at(partition, timestamp_ms)
 
@@ -126,6 +135,21 @@ class EmbeddedBus:
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return await self._topic_cache.committed(group)
+
+    async def committed_metadata(self, group: str) -> dict[TopicPartition, str]:
+        async def fetch_text(partition: TopicPartition) -> str:
+            request = protocol.GetState(
+                group=group,
+                table=consumer.OFFSET_METADATA_TABLE,
+                partition=partition.partition,
+                key=partition.topic.encode(),
+            )
+            rows = (await self._connection.call(request, protocol.Rows)).rows
+            return "".join(text.decode() for _, text in rows)
+
+        partitions = list(await self._topic_cache.committed(group))
+        texts = await asyncio.gather(*map(fetch_text, partitions))
+        return dict(zip(partitions, texts, strict=True))
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
         committed = await self._topic_cache.committed(group)

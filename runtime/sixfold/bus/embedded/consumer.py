@@ -202,7 +202,7 @@ class _InDoubtCommit(NamedTuple):
     call: connection.PendingCall
 
 
-_OFFSET_METADATA_TABLE = "\0notes"
+OFFSET_METADATA_TABLE = "\0notes"
 """Table with the metadata of committed offsets."""
 
 
@@ -426,7 +426,7 @@ class BaseConsumer:
         for partition in offsets:
             if metadata.get(partition) or partition not in self._without_metadata:
                 encoded_metadata = metadata.get(partition, "").encode() or None
-                rows.setdefault((_OFFSET_METADATA_TABLE, partition.partition), {})[partition.topic.encode()] = (
+                rows.setdefault((OFFSET_METADATA_TABLE, partition.partition), {})[partition.topic.encode()] = (
                     encoded_metadata
                 )
         return rows
@@ -434,7 +434,7 @@ class BaseConsumer:
     async def metadata(self, partition: TopicPartition) -> str:
         if self._group is None:
             return ""
-        encoded_metadata = await self._read_row(_OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode())
+        encoded_metadata = await self._read_row(OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode())
         # The row outlives its offset if the topic is deleted.
         return (
             encoded_metadata.decode()

@@ -91,6 +91,11 @@ class KafkaBus:
         await self._admin.check(partition)
         return (await self._reader.fetch_ranges([partition]))[partition]
 
+    async def written_offsets(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, Offsets]:
+        for partition in partitions:
+            await self._admin.check(partition)
+        return await self._reader.fetch_written_ranges(partitions) if partitions else {}
+
     async def offset_at(self, partition: TopicPartition, timestamp_ms: int) -> int:
         await self._admin.check(partition)
         client = await self._reader.get_client()
@@ -126,6 +131,10 @@ class KafkaBus:
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return {partition: entry.offset for partition, entry in (await self._admin.committed(group)).items()}
+
+    async def committed_metadata(self, group: str) -> dict[TopicPartition, str]:
+        entries = await self._admin.committed(group)
+        return {partition: transactions.parse_user_metadata(entry.metadata) for partition, entry in entries.items()}
 
     async def lag(self, group: str, topics: Sequence[str]) -> dict[TopicPartition, int]:
         partitions = await self._list_partitions(topics)

@@ -145,6 +145,17 @@ class OffsetReader:
                 )
         return {partition: Offsets(first[partition], last[partition]) for partition in partitions}
 
+    async def fetch_written_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:
+        """As `fetch_ranges`, but each range ends at the high watermark, so it includes open transactions."""
+        client = await self.get_client()
+        with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
+            async with asyncio.timeout(self._settings.leader_timeout_s):
+                starts, ends = await asyncio.gather(
+                    _lookup_with_retry(fetch_start_offsets, client, partitions),
+                    _lookup_with_retry(fetch_high_watermarks, client, partitions),
+                )
+        return {partition: Offsets(starts[partition], ends[partition]) for partition in partitions}
+
     async def get_client(self) -> Any:
         """The started aiokafka consumer used for the requests."""
         async with self._open_lock:

@@ -18,6 +18,7 @@ from sixfold.bus.base import (
     Bus,
     Consumer,
     NewRecord,
+    Offsets,
     RecordTooLargeError,
     TopicPartition,
     UnknownTopicError,
@@ -94,6 +95,20 @@ async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
             assert {partition: await consumer.metadata(partition) for partition in (first, second)} == expected
         async with bus.assign([second], group=names("g")) as consumer:
             assert await consumer.metadata(second) == expected[second]
+        assert await bus.committed_metadata(names("g")) == expected
+    assert await bus.committed_metadata(names("other")) == {}
+
+
+async def test_written_offsets_include_every_record_that_was_stored_before(bus: Bus, names: naming.Names) -> None:
+    topics = [await create_topic(bus, names(name), 2) for name in ("a", "b")]
+    expected = {TopicPartition(topic, number): Offsets(0, 0) for topic in topics for number in range(2)}
+    for partition in expected:
+        await bus.publish([NewRecord(partition.topic, b"", partition=partition.partition)])
+        expected[partition] = Offsets(0, 1)
+        assert await bus.written_offsets(list(expected)) == expected
+    assert await bus.written_offsets([]) == {}
+    with pytest.raises(errors.UsageError):
+        await bus.written_offsets([TopicPartition(topics[0], 2)])
 
 
 async def test_an_atomic_commit_may_be_larger_than_the_record_limit_of_a_topic(bus: Bus, names: naming.Names) -> None:
