@@ -58,6 +58,10 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Topics of the events that it may emit."""
     tables: list[str] = msgspec.field(default_factory=list)
     dead_letter_topic: str = ""
+    waiting_for: str = ""
+    """What its event time waits for, such as an upstream function and a partition; empty while time advances."""
+    stragglers: int = 0
+    """Events that it handled out of order, because they reached the log too late."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,7 +73,7 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process", version=2):
+class ProcessMetricsReported(Event, topic="system.processes", key="process", version=3):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer

@@ -10,7 +10,7 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from sixfold.gateway.function_status import FunctionsResponse, FunctionStatus
 
-_COLOURS = {"ok": "green", "stalled": "red", "halted": "red", "gone": "red"}
+_COLOURS = {"ok": "green", "waiting": "yellow", "stalled": "red", "halted": "red", "gone": "red"}
 _BREAKERS = {"open": "red", "half-open": "yellow"}
 
 
@@ -60,8 +60,8 @@ async def fetch_status(client: httpx.AsyncClient) -> FunctionsResponse:
 
 
 def sort_by_lag(functions: Iterable[FunctionStatus]) -> list[FunctionStatus]:
-    """Sorts unhealthy functions first, then by lag, then by name."""
-    return sorted(functions, key=lambda function: (function.is_healthy, -(function.lag or 0), function.name))
+    """Sorts functions that need attention first, then by lag, then by name."""
+    return sorted(functions, key=lambda function: (not function.needs_attention, -(function.lag or 0), function.name))
 
 
 def render_table(functions: Iterable[FunctionStatus]) -> Table:
@@ -76,9 +76,7 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
     for function in functions:
         table.add_row(
             escape(function.name),
-            _colorize(function.status, _COLOURS)
-            + (f" {escape(function.reason)}" if function.reason else "")
-            + (f", [yellow]{function.retrying:,} to retry[/yellow]" if function.retrying else ""),
+            _format_status(function),
             f"{function.records_per_s:,.1f}" if function.records_per_s else "",
             "?" if function.lag is None else f"{function.lag:,}",
             "?" if function.age_s is None else format_duration(function.age_s) if function.age_s else "",
@@ -91,6 +89,17 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
             escape(", ".join(function.processes)),
         )
     return output.fit(table, "Process", "Attempts", "p50", "p99", "Rate/s")
+
+
+def _format_status(function: FunctionStatus | RunningFunction) -> str:
+    text = _colorize(function.status, _COLOURS)
+    if function.reason:
+        text += f" {escape(function.reason)}"
+    if function.retrying:
+        text += f", [yellow]{function.retrying:,} to retry[/yellow]"
+    if function.stragglers:
+        text += f", [yellow]stragglers: {function.stragglers:,}[/yellow]"
+    return text
 
 
 def format_duration(value: float | None) -> str:
@@ -125,6 +134,9 @@ class RunningFunction(msgspec.Struct, frozen=True):
     lag: int | None = None
     records_per_s: float | None = None
     """None if only its process reported it, not the gateway."""
+    reason: str = ""
+    retrying: int = 0
+    stragglers: int = 0
 
 
 class _FunctionsResponse(msgspec.Struct):
@@ -146,7 +158,7 @@ def functions(
     rows = sorted(base.functions(ctx), key=lambda function: not function.is_user_function)
     system = base.find_running_system(ctx)
     running = (
-        base.run(_read_status_from_bus(ctx))
+        base.run(read_status_from_bus(ctx))
         if system is None
         else _fetch_status_from_gateway(system, base.get_settings(ctx).data_dir)
     )
@@ -164,8 +176,8 @@ def functions(
     return Result(entries, views)
 
 
-async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:
-    """Returns the latest metrics report of each running function, by function name."""
+async def read_latest_reports(process: Process) -> dict[str, list[FunctionReport]]:
+    """Returns, by function name, the latest metrics report from each process that runs the function."""
     bus, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
     if topic not in await bus.topics() or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
@@ -181,10 +193,14 @@ async def read_latest_reports(process: Process) -> dict[str, FunctionReport]:
     await reader.read_once(bus, registry, topic, add)
     since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
     live_reports = [report for report in newest.values() if not report.stopped and report.reported_at_ms >= since_ms]
-    return {function.function: function for report in live_reports for function in report.functions}
+    by_name: dict[str, list[FunctionReport]] = {}
+    for report in live_reports:
+        for function in report.functions:
+            by_name.setdefault(function.function, []).append(function)
+    return by_name
 
 
-async def _read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:
+async def read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]:
     """Returns each running function's status by name, as reported on the bus. Prints a warning if the bus fails."""
     settings = base.get_settings(ctx)
     if settings.bus_url == base.BUS_URL and not (settings.data_dir / "bus").exists():
@@ -192,14 +208,33 @@ async def _read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction
     statuses = {}
     try:
         async with base.process(ctx, events=()) as process:
-            for name, report in (await read_latest_reports(process)).items():
-                lag = None
-                with contextlib.suppress(errors.SixfoldError):
-                    lag = sum((await process.require_bus().lag(name, report.topics)).values())
-                statuses[name] = RunningFunction(name, "halted" if report.halted else "ok", lag)
+            for name, reports in (await read_latest_reports(process)).items():
+                statuses[name] = await _summarize(process, name, reports)
     except errors.SixfoldError as error:
         output.errors.print(f"running functions are not shown: {error}", markup=False, soft_wrap=True)
     return statuses
+
+
+async def _summarize(process: Process, name: str, reports: Sequence[FunctionReport]) -> RunningFunction:
+    from sixfold.gateway.function_status import summarize_reports
+
+    lag = None
+    with contextlib.suppress(errors.SixfoldError):
+        lag = sum((await process.require_bus().lag(name, reports[-1].topics)).values())
+    status, reason = summarize_reports(reports)
+    retrying = sum(report.retrying for report in reports)
+    stragglers = sum(report.stragglers for report in reports)
+    return RunningFunction(name, status, lag, reason=reason, retrying=retrying, stragglers=stragglers)
+
+
+def render_running(functions: Iterable[RunningFunction]) -> Table:
+    """A table with the status and the lag of each function."""
+    table = Table("Function", "Status")
+    table.add_column("Lag", justify="right")
+    for function in functions:
+        status, _, lag = _format_cells(function)
+        table.add_row(escape(function.name), status, lag)
+    return table
 
 
 def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> dict[str, RunningFunction]:
@@ -260,7 +295,7 @@ def _render_declarations(
 
 def _format_cells(status: RunningFunction) -> tuple[str, str, str]:
     rate = f"{status.records_per_s:,.1f}" if status.records_per_s else ""
-    return _colorize(status.status, _COLOURS), rate, "?" if status.lag is None else f"{status.lag:,}"
+    return _format_status(status), rate, "?" if status.lag is None else f"{status.lag:,}"
 
 
 # `sixfold top`: live status of the running functions, the busiest first.

@@ -50,20 +50,26 @@ Names = Annotated[list[str], typer.Argument(help="Names of processes, or their b
 async def status(ctx: typer.Context) -> Result:
     """Show all processes of the running system, and all running or unhealthy functions.
 
-    Also shows the processes of `sixfold run --detach`.
+    Also shows the processes and functions of `sixfold run --detach`.
 
     Example:  sixfold status --json
     """
+    from sixfold.cli import functions as function_commands
+
     detached = function_processes.read_detached_status(base.get_settings(ctx).data_dir)
     system_status, functions = await _fetch_status(ctx, detached)
     views: list[View] = [render_table(system_status)]
     if detached is not None and system_status.pid == detached.pid:
+        is_same_bus = detached.bus_url == base.get_settings(ctx).bus_url
+        running = await function_commands.read_status_from_bus(ctx) if is_same_bus else {}
+        running_functions = [running[name] for name in sorted(running)]
+        if running_functions:
+            views.append(function_commands.render_running(running_functions))
         views.append("started by `sixfold run --detach`; `sixfold top` shows rates and lags, `sixfold down` stops them")
-    elif functions is None:
+        return Result({**msgspec.structs.asdict(system_status), "functions": running_functions}, views)
+    if functions is None:
         views.append("function status unavailable: gateway not responding")
     elif active_functions := [function for function in functions if function.status != "idle"]:
-        from sixfold.cli import functions as function_commands
-
         views.append(function_commands.render_table(active_functions))
     return Result({**msgspec.structs.asdict(system_status), "functions": functions}, views)
 

@@ -183,8 +183,8 @@ async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
     consumed: dict[str, Sequence[str]] = {function.name: function.topics for function in base.functions(ctx)}
     async with base.process(ctx, events=()) as process:
         event_bus = process.require_bus()
-        for name, report in (await functions.read_latest_reports(process)).items():
-            consumed.setdefault(name, report.topics)
+        for name, reports in (await functions.read_latest_reports(process)).items():
+            consumed.setdefault(name, reports[-1].topics)
         topics = await event_bus.topics()
         waiting = collections.Counter[str]()
         for partition, records in (await event_bus.in_transaction(list(topics))).items():

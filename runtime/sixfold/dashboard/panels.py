@@ -286,7 +286,7 @@ def _build_system_graph(view: View, snapshot: SystemSnapshot, letter_counts: dic
     entries = [entry for entry in snapshot.entries.values() if entry.owner == owner]
     entries.sort(
         key=lambda entry: (
-            entry.status.is_healthy,
+            not entry.status.needs_attention,
             entry.status.name not in letter_counts,
             not entry.status.records_per_s,
         )
@@ -349,7 +349,9 @@ async def _show_functions(view: View) -> Page:
         if name not in snapshot.entries:
             raise errors.unknown_name_error("function", name[:200], snapshot.entries, "the panel Functions lists all")
         return await _show_function(view, snapshot.entries[name], snapshot, letter_counts)
-    entries = sorted(snapshot.entries.values(), key=lambda entry: (entry.status.is_healthy, entry.owner != YOURS))
+    entries = sorted(
+        snapshot.entries.values(), key=lambda entry: (not entry.status.needs_attention, entry.owner != YOURS)
+    )
     rows = [
         (
             _link_to_function(status.name),
@@ -385,7 +387,13 @@ async def _show_function(
             "bad" if letters else "",
         ),
     ]
-    page_blocks: list[Block] = [Note(status.reason, "bad")] if status.reason else []
+    if status.stragglers:
+        tiles.append(Tile("Stragglers", status.stragglers, "warning"))
+    page_blocks: list[Block] = []
+    if status.status == "waiting":
+        page_blocks.append(Note(f"Its event time stands still. It waits {status.reason}.", "warning"))
+    elif status.reason:
+        page_blocks.append(Note(status.reason, "bad"))
     if status.breaker in ("open", "half-open"):
         page_blocks.append(Note(f"Its circuit breaker is {status.breaker}.", "warning"))
     page_blocks.append(Tiles(tiles))
@@ -446,7 +454,7 @@ async def _list_function_notices(view: View) -> list[Sequence[Cell]]:
     return [
         (blocks.status(status.status), _link_to_function(status.name), status.reason, "")
         for status in statuses
-        if not status.is_healthy
+        if status.needs_attention
     ]
 
 

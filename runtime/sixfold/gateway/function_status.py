@@ -1,8 +1,11 @@
 """Status of each function: lag on the bus, reports of its processes, and whether it is healthy.
 
-A function is unhealthy in three cases. `halted`: its code contradicts its declaration. `lost`: the process that ran it
+A function is unhealthy in three cases. `halted`: its code contradicts its declaration. `gone`: the process that ran it
 stopped responding, and no other one runs it. `stalled`: there are unhandled records, and nothing has moved for a
 minute. Waiting for a handler within its time limit, for a retry or for a circuit breaker does not count as stalled.
+
+A time-ordered function is `waiting` while its time stands still. It counts as healthy: it works, the cause is upstream,
+and each backfill has such a phase.
 """
 
 from __future__ import annotations
@@ -28,9 +31,9 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     status: str
-    """`ok`, `stalled`, `halted`, `lost`, or `idle` if no process runs it and no records are waiting."""
+    """`ok`, `waiting`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and no records are waiting."""
     reason: str = ""
-    """Why it is unhealthy."""
+    """Why it is unhealthy, or what it waits for."""
     processes: tuple[str, ...] = ()
     """Processes that currently run it."""
     lag: int | None = None
@@ -45,6 +48,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     restarts: int = 0
     running: int = 0
     retrying: int = 0
+    stragglers: int = 0
+    """Events that it handled out of order, because they reached the log too late."""
     breaker: str = ""
     records_per_s: float = 0.0
     """Rate between the last two reports of each process."""
@@ -55,7 +60,12 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_healthy(self) -> bool:
         """Whether the function is healthy."""
-        return self.status in ("ok", "idle")
+        return self.status in ("ok", "idle", "waiting")
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the function is unhealthy or waits for another one."""
+        return not self.is_healthy or self.status == "waiting"
 
 
 class FunctionsResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -229,6 +239,17 @@ def _sum_histograms(histograms: Sequence[Sequence[int]]) -> list[int]:
     return [sum(bucket_counts) for bucket_counts in zip(*(counts for counts in histograms if counts), strict=False)]
 
 
+def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, str]:
+    """Returns the status of a function and its reason, as far as the reports of its running processes show them."""
+    for report in function_reports:
+        if report.halted:
+            return "halted", report.halted
+    for report in function_reports:
+        if report.waiting_for:
+            return "waiting", f"for {report.waiting_for}"
+    return "ok" if function_reports else "idle", ""
+
+
 def _compute_status(
     name: str,
     instances: list[tuple[ProcessMetricsReported, FunctionReport]],
@@ -245,7 +266,8 @@ def _compute_status(
         sum(function_report.attempts for function_report in function_reports),
         len(function_reports),
     )
-    has_work = backlog is not None and backlog.waiting
+    status, reason = summarize_reports(function_reports)
+    has_work = backlog is not None and backlog.waiting and status != "waiting"
     stall_s = detector.measure_stall_s(name, mark, now_s, has_work=has_work)
     allowed_s = STALL_TIMEOUT_S + (
         max([timeout_s, *(function_report.timeout_s for function_report in function_reports)])
@@ -256,11 +278,7 @@ def _compute_status(
         function_report.retrying or function_report.breaker in ("open", "half-open")
         for function_report in function_reports
     )
-    halted = next((function_report.halted for function_report in function_reports if function_report.halted), "")
-    status, reason = "ok" if function_reports else "idle", ""
-    if halted:
-        status, reason = "halted", halted
-    elif has_work and stall_s > allowed_s and not waits:
+    if status != "halted" and has_work and stall_s > allowed_s and not waits:
         description = f"{backlog.lag if backlog else 0} unhandled records and no progress for {stall_s:.0f} s"
         status, reason = "stalled", description if function_reports else f"{description}; no process runs it"
     elif lost and not function_reports:
@@ -282,6 +300,7 @@ def _compute_status(
         restarts=sum(function_report.restarts for function_report in function_reports),
         running=sum(function_report.running for function_report in function_reports),
         retrying=sum(function_report.retrying for function_report in function_reports),
+        stragglers=sum(function_report.stragglers for function_report in function_reports),
         breaker=_get_worst_breaker_state([function_report.breaker for function_report in function_reports]),
     )
 

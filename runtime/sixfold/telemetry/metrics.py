@@ -58,6 +58,9 @@ class Counters:
     emits: list[str] = field(default_factory=list)
     tables: list[str] = field(default_factory=list)
     dead_letter_topic: str = ""
+    waiting_for: str = ""
+    """Set while event time stands still, for example "function rekey, which has not committed sales:3 (2 records)"."""
+    stragglers: int = 0
 
     def __post_init__(self) -> None:
         self.skips = SkippedRecords(self.function)
@@ -139,6 +142,11 @@ COUNTERS: dict[str, Metric] = {
     "breaker_openings": Metric(
         "sixfold_function_breaker_openings_total", "counter", "Openings of the function's circuit breaker."
     ),
+    "stragglers": Metric(
+        "sixfold_function_stragglers_total",
+        "counter",
+        "Events that a time-ordered function handled out of order, because they reached the log too late.",
+    ),
 }
 GAUGES: dict[str, Metric] = {
     "running": Metric("sixfold_function_running", "gauge", "Calls of the handler that are running."),
@@ -153,6 +161,11 @@ HALTED = Metric(
     "sixfold_function_stopped",
     "gauge",
     "1 if the function has stopped until it is corrected; /functions has the reason.",
+)
+WAITING = Metric(
+    "sixfold_function_waiting",
+    "gauge",
+    "1 if the event time of the function stands still; /functions says what it waits for.",
 )
 DURATION = Metric("sixfold_function_duration_seconds", "histogram", "Duration of the calls of the handler.")
 BATCH = Metric("sixfold_function_batch_records", "histogram", "Records in each batch that the handler received.")
@@ -191,6 +204,7 @@ METRICS: tuple[Metric, ...] = (
     LAG,
     AGE,
     STALLED,
+    WAITING,
     STANDBY,
     BUS_UP,
     PROCESS_UP,
@@ -220,6 +234,7 @@ def _build_function_samples(report: ProcessMetricsReported, function: FunctionRe
         Sample(metric.name, labels, float(getattr(function, field))) for field, metric in {**COUNTERS, **GAUGES}.items()
     ]
     samples.append(Sample(HALTED.name, labels, 1.0 if function.halted else 0.0))
+    samples.append(Sample(WAITING.name, labels, 1.0 if function.waiting_for else 0.0))
     if function.breaker:
         samples.append(Sample(BREAKER.name, labels, float(BREAKER_STATES.get(function.breaker, 0))))
     if function.standby_lag is not None:

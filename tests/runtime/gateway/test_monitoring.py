@@ -199,6 +199,16 @@ def test_a_function_that_has_to_wait_is_not_stalled() -> None:
         assert probe.status_at(now_s, WORK, report(running=1, timeout_s=300.0)).status == status
 
 
+def test_a_function_whose_time_stands_still_names_what_it_waits_for() -> None:
+    probe, cause = StatusProbe(), "function rekey, which has not committed sales:3 (120 records)"
+    probe.status_at(0, WORK, report(waiting_for=cause))
+    status = probe.status_at(1000, WORK, report("a", stragglers=1), report("b", waiting_for=cause, stragglers=2))
+    assert (status.status, status.reason, status.stragglers) == ("waiting", f"for {cause}", 3)
+    assert status.is_healthy
+    assert status.needs_attention
+    assert probe.status_at(1001, WORK, report("b")).status == "ok", "the wait does not count as a stall"
+
+
 def test_a_function_without_a_process_is_idle_until_records_arrive() -> None:
     probe = StatusProbe()
     assert (probe.status_at(0, NOTHING).status, probe.status_at(0, NOTHING).is_healthy) == ("idle", True)
