@@ -156,6 +156,7 @@ class Publisher:
         schemas: SchemaResolver | None = None,
         spans: tracing.Tracing | None = None,
         encryptor: encryption.FieldEncryptor | None = None,
+        create_event_id: Callable[[], str] | None = None,
     ) -> None:
         """Creates a publisher that writes events to `bus`.
 
@@ -166,7 +167,10 @@ class Publisher:
         process.resources.get(open_schemas)`. Without it, schemas are announced on the bus.
 
         `spans` is the tracer for the publishing. The default is the tracer of this process.
+
+        `create_event_id` returns the id of each event. The default is 128 random bits.
         """
+        self._create_event_id = create_event_id or _new_id
         self._bus = bus
         self._source = source
         self._clock = clock or clocks.SystemClock()
@@ -199,6 +203,7 @@ class Publisher:
             event,
             source=self._source,
             clock=self._clock,
+            event_id=self._create_event_id(),
             correlation_id=correlation_id,
             schema_prefix=self._schema_prefixes[cls],
             headers=headers,

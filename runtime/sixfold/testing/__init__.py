@@ -1,5 +1,6 @@
 """Test tools: run functions on an in-memory bus, with a clock and faults that the test controls."""
 
+from sixfold.testing import simulation
 from sixfold.testing.faults import Faults, InjectedCrashError
 from sixfold.testing.harness import LIMITS, Harness, LocalKeys, ManualClock, NotIdleError, UnexpectedDeadLetterError
 
@@ -12,4 +13,5 @@ __all__ = [
     "ManualClock",
     "NotIdleError",
     "UnexpectedDeadLetterError",
+    "simulation",
 ]

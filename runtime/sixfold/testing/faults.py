@@ -5,7 +5,8 @@
 
 Whether a fault happens depends only on the seed and the record's position, not on the order of calls. For
 `duplicate`, the number of records published before it takes the place of the position. So the same seed gives the same
-faults in each run, and a failure can be replayed. `Chaos.injected` lists the faults that happened.
+faults in each run. `Chaos.injected` lists the faults that happened. Inside `simulation.run`, the order of all steps is
+the same as well, so a failure can be replayed.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any, Self, cast
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus.base import Bus, BusError, Consumer, NewRecord, Position, Record, TopicPartition
+from sixfold.bus.base import Bus, BusError, BusUnavailableError, Consumer, NewRecord, Position, Record, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -33,9 +34,20 @@ from sixfold.worker.worker import Worker
 TURNS_MAX = 50
 """Turns of the event loop that other tasks get while a slow handler waits."""
 EXTRA_WORKER_S = 0.05
-"""A second worker leaves the group after it handled a record, or after this time on the real clock."""
+"""A second worker leaves the group after it handled a record, or after this time on the event loop's clock."""
 JOIN_TIMEOUT_S = 5.0
 POLL_INTERVAL_S = 0.002
+
+KINDS = (
+    "duplicate",
+    "crash_before_commit",
+    "crash_after_outputs",
+    "crash_after_commit",
+    "commit_timeout",
+    "rebalance",
+    "slow_handler",
+)
+"""The fields of `Faults` that are probabilities."""
 
 InjectedFault = tuple[str, str, str, int, int]
 """Kind, function (empty for `duplicate`), topic, partition and offset. For `duplicate`, 0 and the record's number."""
@@ -52,6 +64,14 @@ class Faults:
     crash_before_commit: float = 0.0
     """Per record: the worker crashes just before it commits this record. Nothing is committed and handlers are
     cancelled."""
+    crash_after_outputs: float = 0.0
+    """Per record: the worker crashes during the commit of this record. The emitted events are stored, but not the rows
+    and offsets, as can happen on Kafka. Not for "exactly-once", whose commits are atomic."""
+    crash_after_commit: float = 0.0
+    """Per record: the commit of this record is stored, but the worker crashes before it gets the response."""
+    commit_timeout: float = 0.0
+    """Per record: the commit of this record is stored, but its outcome is unknown to the worker, which repeats it. The
+    emitted events are then stored twice. Not for "exactly-once"."""
     rebalance: float = 0.0
     """Per fetched record: a second worker joins the group, takes over partitions, and leaves again."""
     slow_handler: float = 0.0
@@ -60,7 +80,7 @@ class Faults:
     """Seconds on the harness's clock. They count toward the handler's `timeout_s`."""
 
     def __post_init__(self) -> None:
-        for name in ("duplicate", "crash_before_commit", "rebalance", "slow_handler"):
+        for name in KINDS:
             if not 0 <= getattr(self, name) <= 1:
                 raise errors.UsageError(f"Faults: {name}={getattr(self, name)!r}, expected a probability from 0 to 1")
 
@@ -98,6 +118,7 @@ class Chaos:
         functions: Sequence[AnyFunction],
         process: Process,
         settings: WorkerSettings,
+        bus_clock: clocks.Clock,
         on_change: Callable[[], None],
     ) -> list[AnyFunction]:
         """Returns copies of `functions` in which the test can inject delays into async handlers.
@@ -109,7 +130,10 @@ class Chaos:
             for function in functions
         ]
         self._functions = {function.name: function for function in prepared}
-        self._create_worker = lambda function: Worker(function, process, settings=settings, on_change=on_change)
+        rng = random.Random(self._faults.seed)  # noqa: S311 (it must be repeatable)
+        self._create_worker = functools.partial(
+            Worker, process=process, settings=settings, rng=rng, bus_clock=bus_clock, on_change=on_change
+        )
         return prepared
 
     @property
@@ -143,14 +167,12 @@ class Chaos:
         if self._pending_rebalances and (self._rebalance_task is None or self._rebalance_task.done()):
             self._rebalance_task = asyncio.create_task(self._run_extra_workers(), name="second workers")
 
-    def before_commit(self, group: str, records: Sequence[tuple[TopicPartition, int]]) -> None:
-        """Simulates a crash before a worker of the consumer group `group` commits `records`.
-
-        Raises InjectedCrashError if the test's faults select one of the records for a crash. Otherwise does nothing.
-        """
-        for (topic, partition), offset in records:
-            if self._draw_fault("crash_before_commit", group, topic, partition, offset) is not None:
-                raise InjectedCrashError(f"{group} was killed before it committed {topic}:{partition}:{offset}")
+    def has_commit_fault(self, kind: str, group: str, records: Sequence[tuple[TopicPartition, int]]) -> bool:
+        """Decides whether the fault `kind` happens to the commit of `records` by a worker of `group`."""
+        return any(
+            self._draw_fault(kind, group, topic, partition, offset) is not None
+            for (topic, partition), offset in records
+        )
 
     def _draw_fault(self, kind: str, group: str, topic: str, partition: int, offset: int) -> random.Random | None:
         """Decides whether to inject a fault of type `kind` for the record at `offset`.
@@ -254,8 +276,20 @@ class _FaultyConsumer:
         for partition, end in (arguments.get("offsets") or {}).items():
             offsets = self._fetched_offsets.get(partition, [])
             committing += [(partition, offset) for offset in offsets if offset < end]
-        self._chaos.before_commit(self._group, committing)
+        outputs = arguments.get("records")
+        if outputs and not committing:  # timers, or records that finished out of order
+            committing = list((arguments.get("offsets") or {}).items())
+        is_atomic = arguments.get("atomic", False)
+        if self._chaos.has_commit_fault("crash_before_commit", self._group, committing):
+            raise InjectedCrashError(f"{self._group} was killed before a commit")
+        if outputs and not is_atomic and self._chaos.has_commit_fault("crash_after_outputs", self._group, committing):
+            await self._consumer.commit(records=outputs)
+            raise InjectedCrashError(f"{self._group} was killed between the outputs and the offsets of a commit")
         await self._consumer.commit(**arguments)
+        if self._chaos.has_commit_fault("crash_after_commit", self._group, committing):
+            raise InjectedCrashError(f"{self._group} was killed after a commit")
+        if not is_atomic and self._chaos.has_commit_fault("commit_timeout", self._group, committing):
+            raise BusUnavailableError("the test dropped the response to a commit")
         for partition, end in (arguments.get("offsets") or {}).items():
             self._fetched_offsets[partition] = [
                 offset for offset in self._fetched_offsets.get(partition, []) if offset >= end

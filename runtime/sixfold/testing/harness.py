@@ -12,7 +12,8 @@ declaration. Encrypted fields are encrypted with keys of the harness (`harness.k
 
 A dead letter fails the test at the end of the `async with` block, unless the test has read it with `dead_letters`.
 
-`Harness(accept, bus="kafka://127.0.0.1:9092")` runs the same test on a Kafka, in real time.
+`Harness(accept, bus="kafka://127.0.0.1:9092")` runs the same test on a Kafka, in real time. Inside
+`simulation.run`, the harness uses virtual time, and the same seeds give the same history.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import inspect
 import os
 import random
 import tempfile
@@ -38,6 +40,7 @@ from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicS
 from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
+from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
@@ -99,7 +102,7 @@ class UnexpectedDeadLetterError(errors.SixfoldError, AssertionError):
 class ManualClock:
     """A clock for tests that moves only when its method `advance` is called. It starts on 12 November 2014."""
 
-    def __init__(self, now_s: float = 1415811600.0) -> None:
+    def __init__(self, now_s: float = simulation.START_S) -> None:
         self._started_s = now_s
         self._passed_s = 0.0
         self._sleepers: list[tuple[float, asyncio.Future[None]]] = []
@@ -156,8 +159,12 @@ class Harness:
     ) -> None:
         self._allows_dead_letters = allow_dead_letters
         self._is_shared = not bus.startswith("embedded:")
-        self.clock: clocks.Clock = clock or (clocks.SystemClock() if self._is_shared else ManualClock())
-        """A `ManualClock` by default; on Kafka the system's clock."""
+        loop = simulation.get_loop()
+        if loop is not None:
+            _check_simulated(functions, bus)
+        bus_clock = clocks.SystemClock() if loop is None else simulation.VirtualClock()
+        self.clock: clocks.Clock = clock or (bus_clock if self._is_shared or loop is not None else ManualClock())
+        """A `ManualClock` by default; on Kafka the system's clock; in a simulation a `VirtualClock`."""
         self._directory = tempfile.TemporaryDirectory(prefix="sixfold-") if data_dir is None else None
         self.data_dir = data_dir or Path(cast("tempfile.TemporaryDirectory[str]", self._directory).name)
         classes = dict.fromkeys(
@@ -167,7 +174,12 @@ class Harness:
             **{cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes},
             **{spec.name: spec for spec in topics},
         }
-        self.bus = open_bus(bus, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
+        self.bus = (
+            open_bus(bus, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
+            if loop is None
+            else simulation.open_bus(self.data_dir, self.clock)
+        )
+        self._has_faults = faults is not None
         self.chaos = Chaos(faults or Faults(), self.bus, self.clock)
         """Injects the faults, and lists those that happened in `chaos.injected`."""
         functions_bus = self.bus if faults is None else self.chaos.bus
@@ -180,12 +192,16 @@ class Harness:
         self._encryptor = encryption.FieldEncryptor(self.keys)
         self.process.resources.provide(encryption.open_encryptor, self._encryptor)
         self._publisher = publisher.Publisher(
-            functions_bus, source="/test", clock=self.clock, encryptor=self._encryptor
+            functions_bus,
+            source="/test",
+            clock=self.clock,
+            encryptor=self._encryptor,
+            create_event_id=None if loop is None else loop.create_event_id,
         )
         self._changed = asyncio.Event()
         self._changes = 0
         if faults is not None:
-            functions = tuple(self.chaos.prepare(functions, self.process, limits, self._on_change))
+            functions = tuple(self.chaos.prepare(functions, self.process, limits, bus_clock, self._on_change))
         self._functions = functions
         self._runners = [
             runner.FunctionRunner(
@@ -193,6 +209,7 @@ class Harness:
                 self.process,
                 settings=limits,
                 rng=random.Random(seed),  # noqa: S311
+                bus_clock=bus_clock,
                 on_change=self._on_change,
                 restart_s=runner.RESTART_DELAY_S if faults is None else 0.0,
             )
@@ -313,18 +330,22 @@ class Harness:
         return await self.process.require_bus().publish(records)
 
     async def advance(self, seconds: float) -> None:
-        """Moves the clock by `seconds`, then waits until all due work is done. Needs a `ManualClock`."""
-        assert isinstance(self.clock, ManualClock), (
-            "advance() needs a ManualClock; on Kafka, and with another clock, time passes by itself"
-        )
-        self.clock.advance(seconds)
+        """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock."""
+        if isinstance(self.clock, simulation.VirtualClock):
+            await self.clock.sleep(seconds)
+        else:
+            assert isinstance(self.clock, ManualClock), (
+                "advance() needs a ManualClock; on Kafka, and with another clock, time passes by itself"
+            )
+            self.clock.advance(seconds)
         await self.until_idle()
 
     async def until_idle(self, within_s: float = 30.0) -> None:
         """Returns once all records are handled, including those emitted meanwhile.
 
         Raises DeclarationError if a function's code contradicts its declaration. If a worker crashed, raises the
-        worker's exception. Raises NotIdleError after `within_s` seconds of real time.
+        worker's exception. Raises NotIdleError after `within_s` seconds of real time, or of virtual time in a
+        simulation.
         """
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
@@ -424,17 +445,19 @@ class Harness:
 
     async def _is_idle(self) -> bool:
         before = self._changes
+        if self.chaos.is_rebalancing:
+            return False
         for run in self._runners:
-            if any(
-                (
-                    await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
-                ).values()
-            ):
+            lag = await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
+            if run.worker is None or any(lag.values()):
                 return False
-        busy = self.chaos.is_rebalancing or any(
-            run.worker is None or run.worker.get_activity().busy for run in self._runners
-        )
-        return not busy and before == self._changes
+            if self._has_faults and run.worker.count_backlog().keys() != lag.keys():
+                return False  # after a crash or a rebalance; the missing partitions may have retries
+        for run in self._runners:
+            activity = None if run.worker is None else run.worker.get_activity()
+            if activity is None or activity.busy or activity.due_s:
+                return False
+        return not self.chaos.is_rebalancing and before == self._changes
 
     async def _describe(self) -> str:
         states = []
@@ -447,6 +470,18 @@ class Harness:
             activity = run.worker.get_activity() if run.worker is not None else None
             states.append(f"{run.function.name} has {lag} unhandled records ({activity})")
         return "; ".join(states)
+
+
+def _check_simulated(functions: Sequence[AnyFunction], bus: str) -> None:
+    """Raises UsageError for a bus or a handler that needs a thread, for which virtual time would not wait."""
+    if not bus.startswith("embedded:"):
+        raise errors.UsageError("expected the embedded bus in a simulation, found another; run this test in real time")
+    for function in functions:
+        if not inspect.iscoroutinefunction(function.handler):
+            raise errors.UsageError(
+                f"expected async handlers in a simulation, but {function.name} is sync; use `async def`, or run this "
+                "test in real time"
+            )
 
 
 def _describe_dead_letters(letters: Sequence[DeadLetter]) -> str:

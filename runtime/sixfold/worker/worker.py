@@ -172,6 +172,7 @@ class Worker:
         self._process = process
         self._bus = bus
         self._joined = False
+        self._is_assigning = False
         self._opened = False
         self._assignments = 0
         self.topics = tuple(function.sources if topics is None else topics)
@@ -282,7 +283,7 @@ class Worker:
 
     def get_activity(self) -> Activity:
         """What the worker is doing now."""
-        joining = not self._joined and not self._fetcher.started
+        joining = self._is_assigning or (not self._joined and not self._fetcher.started)
         busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
         return Activity(busy, (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s()))
 
@@ -334,6 +335,7 @@ class Worker:
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
         """Starts to handle newly assigned partitions. The bus calls this during a rebalance."""
+        self._is_assigning = True
         bases = {tp: self._consumer.position(tp) for tp in partitions}
         numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
         assigned = []
@@ -354,6 +356,7 @@ class Worker:
         for partition in assigned:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                 await self._timer_service.load_partition(partition)
+        self._is_assigning = False
         self._joined = True
         self._assignments += 1
         self._log.info("partitions assigned", action="assigned", partitions=_format_partitions(partitions))

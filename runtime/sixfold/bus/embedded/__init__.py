@@ -47,7 +47,9 @@ class Settings:
     checkpoint_pages: int = 4000
     """Size of the write-ahead log at which it is moved into the database: 16 MiB, so that this is rare."""
     synchronous: str = "FULL"
-    """SQLite's `synchronous`. FULL syncs every commit to disk. Only the power-loss tests use another value."""
+    """SQLite's `synchronous`. FULL syncs every commit to disk. Only tests use another value."""
+    has_server_thread: bool = True
+    """Whether the owner serves the log in a thread. A simulation serves it in its own event loop."""
     vfs: str | None = None
     """Name of the apsw VFS that opens the file; None is the operating system's. Used by the power-loss tests."""
 

@@ -11,6 +11,7 @@ import concurrent.futures
 import contextlib
 import sys
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import apsw
@@ -46,6 +47,7 @@ class Server:
         # A daemon thread, so that a program can end without closing its bus. For the log, this equals a crash, which it
         # survives.
         self._thread = threading.Thread(target=self._run, name="sixfold-bus", daemon=True)
+        self._task: asyncio.Task[None] | None = None
 
     @property
     def is_running(self) -> bool:
@@ -60,7 +62,10 @@ class Server:
 
         If the log cannot be opened, releases the lock on the log and raises BusError.
         """
-        self._thread.start()
+        if self._settings.has_server_thread:
+            self._thread.start()
+        else:
+            self._task = asyncio.create_task(self._run_in_loop(), name="bus server")
         try:
             await asyncio.shield(asyncio.wrap_future(self._ready))
         except asyncio.CancelledError:
@@ -71,7 +76,8 @@ class Server:
         """Commits waiting writes, closes the file and releases the lock."""
         self._request_stop()
         await asyncio.shield(asyncio.wrap_future(self._ended))
-        self._thread.join()
+        if self._task is None:
+            self._thread.join()
 
     def _request_stop(self) -> None:
         self._stop_requested = True
@@ -84,9 +90,18 @@ class Server:
         # interval. With Python's default of 5 ms, a handler that computes in the owner's process delayed every commit
         # by 12 ms; with 0.5 ms it is 2 ms.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
+        with self._report_end(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            runner.run(self._serve())
+
+    async def _run_in_loop(self) -> None:
+        with self._report_end():
+            await self._serve()
+
+    @contextlib.contextmanager
+    def _report_end(self) -> Iterator[None]:
+        """Reports an error of the block to `start` or to the log. Then releases the lock."""
         try:
-            with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-                runner.run(self._serve())
+            yield
         except BaseException as error:
             if not self._ready.done():
                 self._ready.set_exception(error)

@@ -1,0 +1,135 @@
+"""A deterministic event loop with virtual time, for tests that must replay from a seed::
+
+    async def scenario() -> None:
+        async with Harness(accept, faults=Faults(seed=7, crash_before_commit=0.2)) as harness:
+            ...
+
+    simulation.run(scenario(), seed=7)
+
+When no task can run, the loop jumps to its next timer. So `asyncio.sleep` and timeouts take no real time. The seed
+decides how long each turn of the loop takes, and in which turn data arrives on a socket.
+
+Everything runs in one thread. A `Harness` serves the embedded log in this loop, does not sync it to disk, and takes its
+event ids from the seed. `asyncio.to_thread` calls its function immediately. The loop does not wait for other threads or
+processes, so it cannot be used with Kafka or with sync handlers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import random
+import selectors
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any, TypeVar
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.bus.base import Bus
+from sixfold.bus.embedded import Settings
+from sixfold.bus.embedded.bus import EmbeddedBus
+
+T = TypeVar("T")
+
+START_S = 1415811600.0
+"""Unix time at which the clocks of tests start: 12 November 2014."""
+TURN_S = (10e-6, 100e-6)
+"""Range of the virtual time that one turn of the loop takes."""
+DELAY_SHARE = 0.25
+"""Probability that a ready socket is served in a later turn."""
+
+
+class DeadlockError(errors.SixfoldError, AssertionError):
+    """All tasks of a simulation wait, and no timer is set."""
+
+
+class _VirtualTimeSelector(selectors.DefaultSelector):
+    """Polls the sockets, and advances the virtual time instead of waiting."""
+
+    def __init__(self, rng: random.Random) -> None:
+        super().__init__()
+        self.time_s = 0.0
+        self._rng = rng
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self.time_s += self._rng.uniform(*TURN_S)
+        ready = super().select(0)
+        if ready:
+            return [event for event in ready if self._rng.random() >= DELAY_SHARE]
+        if timeout is None:
+            raise DeadlockError(
+                "expected a task that can run or a timer, found neither; look for a wait that nothing ends, or for a "
+                "wait for another thread or process"
+            )
+        self.time_s += timeout
+        return []
+
+
+class SimulatedLoop(asyncio.SelectorEventLoop):
+    """An event loop whose time is virtual and starts at 0."""
+
+    def __init__(self, seed: int) -> None:
+        self._virtual_time = _VirtualTimeSelector(random.Random(f"{seed}/loop"))  # noqa: S311 (it must be repeatable)
+        self._ids = random.Random(f"{seed}/ids")  # noqa: S311
+        super().__init__(self._virtual_time)
+
+    def time(self) -> float:
+        return self._virtual_time.time_s
+
+    def create_event_id(self) -> str:
+        """Returns the next event id of this simulation."""
+        return self._ids.randbytes(16).hex()
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: concurrent.futures.Executor | None, function: Callable[..., T], *arguments: Any
+    ) -> asyncio.Future[T]:
+        """Calls `function` immediately, in the thread of the loop."""
+        future: asyncio.Future[T] = self.create_future()
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+
+def get_loop() -> SimulatedLoop | None:
+    """Returns the loop of the running simulation; None outside of `run`."""
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+    return loop if isinstance(loop, SimulatedLoop) else None
+
+
+class VirtualClock:
+    """The clock of the running simulation. Raises UsageError outside of `run`."""
+
+    def __init__(self, start_s: float = START_S) -> None:
+        """`start_s` is the Unix time at the start of the simulation."""
+        loop = get_loop()
+        if loop is None:
+            raise errors.UsageError("expected a running simulation, found none; create the clock in `simulation.run`")
+        self._loop = loop
+        self._start_s = start_s
+
+    def now(self) -> float:
+        return self._start_s + self._loop.time()
+
+    def monotonic(self) -> float:
+        return self._loop.time()
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
+def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:
+    """Returns an embedded bus for the running simulation. Several buses can share a `data_dir`, as processes do."""
+    settings = Settings(has_server_thread=False, synchronous="OFF")
+    return EmbeddedBus(data_dir / "bus", clock=clock, settings=settings)
+
+
+def run(coroutine: Coroutine[Any, Any, T], *, seed: int = 0) -> T:
+    """Runs `coroutine` on virtual time, and returns its result. Raises DeadlockError if it can never finish."""
+    with asyncio.Runner(loop_factory=lambda: SimulatedLoop(seed)) as runner:
+        return runner.run(coroutine)
