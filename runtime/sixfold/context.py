@@ -20,7 +20,7 @@ from sixfold.bus.base import Record
 from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.state import windows
+from sixfold.state import codec, windows
 from sixfold.state.table import Table
 from sixfold_events import Event, Tombstone, cloudevents
 
@@ -32,7 +32,7 @@ class UndeclaredEmitError(errors.DeclarationError):
 
 
 class UndeclaredTableError(errors.DeclarationError):
-    """A handler opened a table that its function does not list in `tables=`."""
+    """A handler opened a table that its function does not list in `tables=`, or lists with another type."""
 
 
 class Context(msgspec.Struct, eq=False):
@@ -144,14 +144,31 @@ class Context(msgspec.Struct, eq=False):
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""
         self._effects.set_timer(name, None)
 
-    def table(self, name: str) -> Table:
-        """Opens the function's table `name`, limited to this record's partition. Raises UndeclaredTableError."""
-        if name not in self._effects.function.tables:
-            declared = ", ".join(self.function.tables) or "none"
+    @overload
+    def table(self, name: str, value_type: type[T]) -> Table[T]: ...
+
+    @overload
+    def table(self, name: str, value_type: object = ...) -> Table[Any]: ...
+
+    def table(self, name: str, value_type: object = Any) -> Table[Any]:
+        """Opens the function's table `name`, limited to this record's partition.
+
+        Its values have the type that `tables={name: TYPE}` declares, or else `value_type`. Raises UndeclaredTableError
+        if the function does not declare the table, or declares another type.
+        """
+        function = self._effects.function
+        if name not in function.tables:
+            declared = ", ".join(function.tables) or "none"
             raise UndeclaredTableError(
-                f"{self.function.name} opened table {name!r}, but declares {declared}; add it to tables="
+                f"{function.name} opened table {name!r}, but declares {declared}; add it to tables="
             )
-        return self._effects.open_table(name)
+        declared_type = function.table_types.get(name, value_type)
+        if value_type is not Any and value_type != declared_type:
+            raise UndeclaredTableError(
+                f"{function.name} opened table {name!r} with the type {codec.format_type(value_type)}, but declares "
+                f"{codec.format_type(declared_type)}; use the same type in both places"
+            )
+        return self._effects.open_table(name, declared_type)
 
     def window(self, spec: windows.Spec) -> windows.Window:
         """Opens the time windows that `spec` describes, for the partition of this record.

@@ -8,7 +8,7 @@ raises an exception, the worker drops them.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -18,6 +18,7 @@ from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers as state_timers
+from sixfold.state.overlay import Overlay
 from sixfold.state.table import Table, TableReader
 from sixfold.telemetry import tracing
 from sixfold_events import Event, Tombstone, cloudevents
@@ -25,9 +26,6 @@ from sixfold_events import Event, Tombstone, cloudevents
 _REPLY_INDEX = -1_000_000
 """Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
 unique."""
-
-_PendingRows = dict[str, bytes | None]
-"""Uncommitted rows of a table by key. None deletes a row."""
 
 
 class EmittedEvent(NamedTuple):
@@ -60,7 +58,7 @@ class Effects(msgspec.Struct, eq=False):
     reply: Event | None = None
     is_late: bool = False
     """Whether the record belongs to a window that was already closed."""
-    _tables: dict[str, Table] = {}
+    _tables: dict[str, Table[Any]] = {}
     _attributes: cloudevents.Attributes | None = None
 
     @property
@@ -76,6 +74,11 @@ class Effects(msgspec.Struct, eq=False):
         """The id of the handled event, or the record's position if the event has no id."""
         return self.attributes.id or f"{self.record.topic}-{self.record.partition}-{self.record.offset}"
 
+    @property
+    def time_ms(self) -> int:
+        """The time by which the rows of tables expire, in Unix milliseconds."""
+        return clocks.now_ms(self.process.clock)
+
     def is_empty(self) -> bool:
         """Whether the handler has not emitted an event, opened a table, set a timer or replied."""
         return not (self.emitted or self._tables or self.timers) and self.reply is None
@@ -85,11 +88,23 @@ class Effects(msgspec.Struct, eq=False):
         """Whether the handler changed a row of a table."""
         return any(table.writes() for table in self._tables.values())
 
-    def open_table(self, name: str) -> Table:
-        """Returns the table `name` of the record's partition. Its writes become part of these effects."""
-        if name not in self._tables:
-            self._tables[name] = self._create_table(name)
-        return self._tables[name]
+    def open_table(self, name: str, value_type: Any = Any, event_key: bytes | None = None) -> Table[Any]:
+        """Returns the table `name` of the record's partition. Its writes become part of these effects.
+
+        If `event_key` is given, the table accepts only the rows of this key (`check_row_key`).
+        """
+        if name in self._tables:
+            return self._tables[name].reopen(value_type, event_key)
+        table = self._tables[name] = Table(
+            name,
+            self.record.partition,
+            self.table_reader,
+            value_type,
+            time_ms=self.time_ms,
+            event_key=event_key,
+            batch_writes=self._get_batch_writes(name),
+        )
+        return table
 
     def set_timer(self, name: str | None, scheduled: ScheduledEvent | None) -> None:
         """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""
@@ -141,8 +156,8 @@ class Effects(msgspec.Struct, eq=False):
             state.update(self._encode_timers())
         return state
 
-    def _create_table(self, name: str) -> Table:
-        return Table(name, self.record.partition, self.table_reader)
+    def _get_batch_writes(self, table: str) -> Overlay | None:
+        return None
 
     def _encode_timers(self) -> State:
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
@@ -211,7 +226,7 @@ class BatchEffects:
         """The effects of the records whose context the handler has used."""
         self._partitions = partitions
         """The partition of each record."""
-        self._pending_rows: dict[int, dict[str, _PendingRows]] = {}
+        self._pending_rows: dict[int, dict[str, Overlay]] = {}
         """The uncommitted rows of all records, by partition number and table."""
 
     def __len__(self) -> int:
@@ -246,27 +261,8 @@ class BatchEffects:
 class _BatchRecordEffects(Effects):
     """The effects of one record in a batch. The batch's records with the same partition number share their tables."""
 
-    pending_rows: dict[str, _PendingRows] = {}
+    pending_rows: dict[str, Overlay] = {}
     """The uncommitted rows of the batch in this record's partition, by table."""
 
-    def _create_table(self, name: str) -> Table:
-        return _SharedTable(name, self.record.partition, self.table_reader, self.pending_rows.setdefault(name, {}))
-
-
-class _SharedTable(Table):
-    """A table as one record of a batch sees it. It also shows the uncommitted writes of the batch's earlier records.
-
-    The method `writes` returns only the writes of this one record.
-    """
-
-    def __init__(self, name: str, partition: int, reader: TableReader, pending_rows: _PendingRows) -> None:
-        super().__init__(name, partition, reader)
-        self._writes = pending_rows
-        self._own_writes: _PendingRows = {}
-
-    def _write(self, key: str, data: bytes | None) -> None:
-        super()._write(key, data)
-        self._own_writes[key] = data
-
-    def writes(self) -> Rows:
-        return {key.encode(): value for key, value in self._own_writes.items()}
+    def _get_batch_writes(self, table: str) -> Overlay:
+        return self.pending_rows.setdefault(table, Overlay())

@@ -18,6 +18,7 @@ from typing import Any, Generic, Literal, NamedTuple, ParamSpec, TypeVar, get_ar
 
 from sixfold import errors, filters, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
+from sixfold.state import codec
 from sixfold_events import Event
 from sixfold_events.types.system import ScheduleFired
 
@@ -140,6 +141,7 @@ Ordering = Literal["partition", "key", "none", "time"]
 DecryptErrorPolicy = Literal["error", "keep"]
 Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
 StartName = Literal["earliest", "latest"]
+TableDeclaration = str | Sequence[str] | Mapping[str, Any]
 
 
 class FunctionDefinitionError(errors.SixfoldError, TypeError):
@@ -181,6 +183,11 @@ class Function(Generic[P, R]):
     """Where a consumer group without committed offsets starts."""
     tables: tuple[str, ...] = ()
     """Tables that `ctx.table` may open. They need `ordering="partition"`."""
+    table_types: Mapping[str, Any] = field(default_factory=dict)
+    """The type of the values of each table that declares one, as in `tables={"totals": Decimal}`."""
+    shared_tables: tuple[str, ...] = ()
+    """Those of `tables` whose rows belong to no key: each partition has its own copy, which all its events share. In
+    other tables, a row's key must be the event's key, or begin with it and `/`."""
     standby: bool = False
     """Keep standby replicas on Kafka: each worker copies the table rows of partitions that other workers own. After a
     rebalance it then reads only the last seconds of changes. Without effect on the embedded bus, which stores the state
@@ -300,7 +307,8 @@ def function(
     retry: Retry | None = None,
     timeout_s: float = 60.0,
     start: Start | StartName | datetime.datetime = EARLIEST,
-    tables: str | Sequence[str] = (),
+    tables: TableDeclaration = (),
+    shared_tables: TableDeclaration = (),
     standby: bool = False,
     batch: Batch | None = None,
     filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (Lambda's word for it)
@@ -324,6 +332,7 @@ def function(
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
+    - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
     - `delivery`: by default "effectively-once" for functions with `tables`, because handling an event twice would
       corrupt them, and "at-least-once" for others.
@@ -350,14 +359,16 @@ def function(
             retry=retry or Retry(),
             timeout_s=timeout_s,
             start=parse_start(start),
-            tables=(tables,) if isinstance(tables, str) else tuple(tables),
+            tables=(*_to_names(tables), *_to_names(shared_tables)),
+            table_types=_to_table_types(tables) | _to_table_types(shared_tables),
+            shared_tables=_to_names(shared_tables),
             standby=standby,
             batch=batch,
             filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
             breaker=breaker,
             on_failure=on_failure,
             cpu_bound=cpu_bound,
-            delivery=delivery or ("effectively-once" if tables else "at-least-once"),
+            delivery=delivery or ("effectively-once" if tables or shared_tables else "at-least-once"),
             dedupe_s=dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,
@@ -374,6 +385,16 @@ def function(
 
 def _to_types(classes: type[Event] | Sequence[type[Event]]) -> tuple[type[Event], ...]:
     return (classes,) if isinstance(classes, type) else tuple(classes)
+
+
+def _to_names(tables: TableDeclaration) -> tuple[str, ...]:
+    return (tables,) if isinstance(tables, str) else tuple(tables)
+
+
+def _to_table_types(tables: TableDeclaration) -> dict[str, Any]:
+    if not isinstance(tables, Mapping):
+        return {}
+    return {name: value_type for name, value_type in tables.items() if value_type is not Any}
 
 
 def parse_start(start: Start | StartName | datetime.datetime) -> Start:
@@ -463,6 +484,12 @@ def check(function: Function[Any, Any]) -> None:
     for table in function.tables:
         if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE):
             raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
+        if function.tables.count(table) > 1:
+            raise FunctionDefinitionError(f"{function.name}: the table {table!r} is declared twice; declare it once")
+        try:
+            codec.get_codec(function.table_types.get(table, Any))
+        except (codec.RowTypeError, TypeError) as error:
+            raise FunctionDefinitionError(f"{function.name}: table {table!r}: {error}") from error
     for rule in _RULES:
         if rule.is_broken(function):
             raise FunctionDefinitionError(f"{function.name}: {rule.message.format(f=function)}")

@@ -117,10 +117,12 @@ class StoredRows:
         self.on_read()
         return value
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
         rows = [(key, value) for key, value in sorted(self.rows.items()) if value is not None]
         self.on_read()
-        return rows
+        return [(key, value) for key, value in rows if start <= key and (end is None or key < end)][:limit]
 
 
 @contextlib.asynccontextmanager

@@ -28,7 +28,7 @@ from sixfold_events.types.kms import (
     KmsCallsRecorded,
 )
 from sixfold_events.types.system import ScheduleFired
-from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed_requests
+from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed_requests, uncommitted_changes
 from sixfold_functions.kms.audit import chains, entries, records, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
@@ -48,7 +48,7 @@ USES_WINDOW_S = 0.05
     emits=(AuditRecordAppended, KeyChanged, AliasChanged, GrantChanged, KeyReplied),
     reads=(KeyChanged, RoleDefined),
     concurrency=REQUEST_PARTITIONS,
-    tables=(serving.STATE,),
+    shared_tables=uncommitted_changes.STATE,
 )
 async def serve(request: KeyRequested, ctx: Context) -> None:
     """Handles a KMS request and records it in the audit trail, whether it is allowed or not."""
@@ -140,7 +140,7 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     on=(AuditRecordAppended, AuditRecordsAppended),
     emits=(AuditCheckpointed, KeyUsed),
     batch=Batch(size=1000, window_s=60.0),
-    tables=(trees.TREES,),
+    tables={trees.TREES: trees.TreeRow},
     # If the topic contains an entry twice with the same id, the tree has two leaves, because readers of the topic also
     # see two entries. A record that is only delivered twice is detected by its offset, which is stored with the tree.
     delivery="at-least-once",

@@ -12,24 +12,23 @@ from sixfold_events.types.kms import (
     KeyReplied,
     KeyRequested,
 )
-from sixfold_functions.kms import aws_json, signed_requests
+from sixfold_functions.kms import aws_json, signed_requests, uncommitted_changes
 from sixfold_functions.kms.audit import chains, records
 from sixfold_functions.kms.call import Caller, Outcome
 from sixfold_functions.kms.engine import AuthenticatedSession, KeyEngine
-from sixfold_functions.kms.replay_cache import ReplayCache
-from sixfold_functions.kms.uncommitted_changes import UncommittedChanges
+from sixfold_functions.kms.uncommitted_changes import STATE
 
-STATE = "state"
-"""A single table for all rows: Kafka writes the rows of one table in one batch, but needs a transaction for two."""
 REPLAYED = "ReplayedRequestException"
+REQUEST_TTL_S = 2 * signed_requests.FRESH_MS / 1000 + 60
+"""How long the id of a request is stored: while its signature can be valid, and one more minute."""
 
 
 async def check_replay(request: KeyRequested, ctx: Context) -> None:
     """Stores the id of `request` to detect replays. Raises AwsError if the request was already handled."""
-    replay_cache = ReplayCache(ctx.table(STATE))
-    if await replay_cache.has(request.request_id):
+    handled, row_key = ctx.table(STATE, int), f"request/{request.request_id}"
+    if await handled.get(row_key) is not None:
         raise AwsError(REPLAYED, "the request was already handled; send a new request")
-    await replay_cache.add(request.request_id, clocks.now_ms(ctx.clock), keep_ms=2 * signed_requests.FRESH_MS)
+    handled.put(row_key, clocks.now_ms(ctx.clock), ttl_s=REQUEST_TTL_S)
 
 
 async def perform(
@@ -38,9 +37,8 @@ async def perform(
     """Performs the operation of `request`. A change also sees the changes that are not committed yet."""
     if not signed_requests.is_mutating(request.operation):
         return await engine.perform(request, parameters, caller)
-    recent = UncommittedChanges(ctx.table(STATE))
-    outcome = await engine.perform(request, parameters, caller, await recent.list_changes())
-    await recent.add(outcome.changes, clocks.now_ms(ctx.clock))
+    outcome = await engine.perform(request, parameters, caller, await uncommitted_changes.list_changes(ctx))
+    uncommitted_changes.add(outcome.changes, ctx)
     return outcome
 
 

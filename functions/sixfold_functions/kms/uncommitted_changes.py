@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
-from sixfold.state.table import Table
+from sixfold import Context
 from sixfold_events.types.kms import (
     AliasChanged,
     GrantChanged,
@@ -14,30 +12,23 @@ from sixfold_events.types.kms import (
 )
 from sixfold_functions.kms.call import Change
 
-KEEP_MS = 10 * 60 * 1000
+STATE = "state"
+"""The only table of `kms.serve`: Kafka writes the rows of one table in one batch, but needs a transaction for two."""
+KEEP_S = 10 * 60
 """How long recent changes are stored. After that, they are in the topic `kms.keys`, or the worker has stopped."""
-_CHANGE_PREFIX = "recent/"
-_TYPES: dict[str, type[Change]] = {cls.__name__: cls for cls in (KeyChanged, AliasChanged, GrantChanged)}
 
 
-class UncommittedChanges:
-    """Remembers the latest change that the requests of one partition made to each KMS key, alias and grant.
+async def list_changes(ctx: Context) -> list[Change]:
+    """Returns the latest change that the requests of this partition recently made to each key, alias and grant."""
+    changes: list[Change] = []
+    for cls in (KeyChanged, AliasChanged, GrantChanged):
+        rows = await ctx.table(STATE, cls).scan(f"{cls.__name__}/")
+        changes += [change for _, change in rows]
+    return sorted(changes, key=lambda change: change.entry)
 
-    These changes may not be in the topic `kms.keys` yet, but the next requests must already see them.
-    """
 
-    def __init__(self, table: Table) -> None:
-        self._table = table
-
-    async def list_changes(self) -> list[Change]:
-        """Returns the recent changes of keys, aliases and grants, which may not be in the topic `kms.keys` yet."""
-        rows = [row for name, row in await self._table.items() if name.startswith(_CHANGE_PREFIX)]
-        return [msgspec.convert(data, _TYPES[kind]) for kind, _, data in rows]
-
-    async def add(self, changes: Sequence[Change], now_ms: int) -> None:
-        """Stores `changes` to KMS's state in the table, and deletes stored changes that are older than `KEEP_MS`."""
-        for name, row in await self._table.items() if changes else ():
-            if name.startswith(_CHANGE_PREFIX) and row[1] < now_ms - KEEP_MS:
-                self._table.delete(name)
-        for change in changes:
-            self._table.put(_CHANGE_PREFIX + change.entry, (type(change).__name__, now_ms, msgspec.to_builtins(change)))
+def add(changes: Sequence[Change], ctx: Context) -> None:
+    """Stores `changes` for `KEEP_S` seconds."""
+    for change in changes:
+        cls = type(change)
+        ctx.table(STATE, cls).put(f"{cls.__name__}/{change.entry}", change, ttl_s=KEEP_S)

@@ -183,7 +183,7 @@ async def invoke(request: ActionRequested, ctx: Context) -> None:
     on=RemoteChanged,
     emits=[PullRequestChanged, GitPushed],
     reads=[PipelineCatalogChanged, GitCatalogChanged],
-    tables=["pull_requests"],
+    tables={"pull_requests": mirroring.PullRequestState},
     concurrency=4,
     retry=REMOTE_RETRY,
     timeout_s=2 * git.GIT_TIMEOUT_S,

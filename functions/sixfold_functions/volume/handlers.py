@@ -64,12 +64,12 @@ async def store(process: Process) -> None:
     name="volume.tracker",
     on=[VolumeNodeAcknowledged, VolumeMembersAnnounced],
     emits=VolumeStatusChanged,
-    tables="volumes",
+    tables={"volumes": tracking.VolumeRow},
 )
 async def track(event: VolumeNodeAcknowledged | VolumeMembersAnnounced, ctx: Context) -> None:
     """Counts the quorum for `sixfold volume status`. Appends do not wait for it, because the writer counts, too."""
-    volumes = ctx.table("volumes")
-    row, status = tracking.apply(await volumes.get(event.volume, {}), event, ctx.record.timestamp_ms)
+    volumes = ctx.table("volumes", tracking.VolumeRow)
+    row, status = tracking.apply(await volumes.get(event.volume, tracking.VolumeRow()), event, ctx.record.timestamp_ms)
     volumes.put(event.volume, row)
     if status is not None:
         ctx.emit(status)

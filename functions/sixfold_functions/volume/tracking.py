@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from sixfold_events.types.volume import (
@@ -13,7 +11,7 @@ from sixfold_events.types.volume import (
     VolumeNodeAcknowledged,
     VolumeStatusChanged,
 )
-from sixfold_functions.volume.protocol.membership import INITIAL, Membership, from_event
+from sixfold_functions.volume.protocol.membership import INITIAL, from_event
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 
 EMIT_EVERY_MS = 100
@@ -28,37 +26,42 @@ class _AckRow(msgspec.Struct):
     received_at_ms: int
 
 
+class VolumeRow(msgspec.Struct):
+    """What the tracker knows about a volume."""
+
+    epoch: int = 0
+    durable_lsn: int = 0
+    nodes: dict[str, _AckRow] = {}
+    emitted_at_ms: int = 0
+    membership: VolumeMembershipChanged | None = None
+
+
 def apply(
-    stored: dict[str, Any], event: VolumeNodeAcknowledged | VolumeMembersAnnounced, now_ms: int
-) -> tuple[dict[str, Any], VolumeStatusChanged | None]:
+    stored: VolumeRow, event: VolumeNodeAcknowledged | VolumeMembersAnnounced, now_ms: int
+) -> tuple[VolumeRow, VolumeStatusChanged | None]:
     """Applies `event` to a volume's stored row. Returns the new row, and the volume's status if one is due."""
-    rows = {node: msgspec.convert(row, _AckRow) for node, row in stored.get("nodes", {}).items()}
-    tracker = QuorumTracker(epoch=stored.get("epoch", 0), membership=_load_membership(stored))
-    tracker.restore([row.ack for row in rows.values()], stored.get("durable_lsn", 0))
-    emitted_at_ms = stored.get("emitted_at_ms", 0)
+    rows, membership_event, emitted_at_ms = dict(stored.nodes), stored.membership, stored.emitted_at_ms
+    membership = INITIAL if membership_event is None else from_event(membership_event)
+    tracker = QuorumTracker(epoch=stored.epoch, membership=membership)
+    tracker.restore([row.ack for row in rows.values()], stored.durable_lsn)
     status = None
     if isinstance(event, VolumeMembersAnnounced):
         membership = from_event(event.membership)
         if membership.key > tracker.membership.key:
             tracker.set_membership(membership)
-            stored["membership"] = msgspec.to_builtins(event.membership)
+            membership_event = event.membership
     else:
         _apply_ack(event, tracker, rows, now_ms)
         if now_ms - emitted_at_ms >= EMIT_EVERY_MS:
             status, emitted_at_ms = _build_status(event.volume, tracker, rows), now_ms
-    new_row = {
-        "epoch": tracker.epoch,
-        "durable_lsn": tracker.durable_lsn,
-        "nodes": {node: msgspec.to_builtins(rows[node]) for node in rows if node in tracker.membership.members},
-        "emitted_at_ms": emitted_at_ms,
-        "membership": stored.get("membership"),
-    }
+    new_row = VolumeRow(
+        epoch=tracker.epoch,
+        durable_lsn=tracker.durable_lsn,
+        nodes={node: row for node, row in rows.items() if node in tracker.membership.members},
+        emitted_at_ms=emitted_at_ms,
+        membership=membership_event,
+    )
     return new_row, status
-
-
-def _load_membership(stored: dict[str, Any]) -> Membership:
-    stored_event = stored.get("membership")
-    return INITIAL if stored_event is None else from_event(msgspec.convert(stored_event, VolumeMembershipChanged))
 
 
 def _apply_ack(ack: VolumeNodeAcknowledged, tracker: QuorumTracker, rows: dict[str, _AckRow], now_ms: int) -> None:

@@ -372,8 +372,10 @@ class Consumer(Protocol):
         Raises FencedError if the consumer does not own `partition`.
         """
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        """Returns all rows of a table's partition, sorted by key.
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns the first `limit` rows of a table's partition with keys from `start` to before `end`, sorted by key.
 
         Raises FencedError if this consumer does not own the partition.
         """

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import capability, errors
+from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicSpec
 from sixfold.dashboard import blocks, records
 from sixfold.dashboard.blocks import (
@@ -41,6 +42,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
+from sixfold.state import rows as state_rows
 from sixfold.state import timers
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
@@ -428,7 +430,7 @@ async def _render_state(view: View, entry: FunctionEntry, partitions: int) -> li
         return [
             (partition, key[:200].decode(errors="backslashreplace"), value)
             for partition, sample in enumerate(samples)
-            for key, value in sample
+            for key, value in state_rows.list_visible(sample, clocks.now_ms(view.process.clock))
         ]
 
     page_blocks: list[Block] = []

@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import functools
 import inspect
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from concurrent import futures
 from dataclasses import dataclass, field
@@ -25,8 +26,10 @@ from sixfold.effects import BatchEffects, Effects
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
+from sixfold.state import rows as state_rows
 from sixfold.state import timers
 from sixfold.state.deduplication import compute_digest
+from sixfold.state.overlay import Overlay
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import retry
@@ -81,26 +84,26 @@ class OverlayTables:
 
     def __init__(self, base: TableReader | None = None) -> None:
         self._base = base
-        self.written: dict[tuple[str, int], dict[bytes, bytes | None]] = {}
+        self.written: defaultdict[tuple[str, int], Overlay] = defaultdict(Overlay)
 
     async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
         """Returns the value of `key`: the last one written in a dry run, else the stored one. None if there is none."""
-        written = self.written.get((table, partition), {})
+        written = self.written[table, partition].rows
         if key in written:
             return written[key]
         return None if self._base is None else await self._base.get_row(table, partition, key)
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        """All rows of a table's partition, sorted by key."""
-        stored = [] if self._base is None else await self._base.scan_rows(table, partition)
-        rows: dict[bytes, bytes | None] = dict(stored)
-        rows.update(self.written.get((table, partition), {}))
-        return [(key, value) for key, value in sorted(rows.items()) if value is not None]
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Does the same as `Consumer.scan_rows`, including the rows that dry runs have written."""
+        written = self.written[table, partition]
+        return await written.scan(self._base, table, partition, start=start, end=end, limit=limit)
 
     def apply_writes(self, state: State) -> None:
         """Adds the rows that a handler wrote."""
         for partition_key, rows in state.items():
-            self.written.setdefault(partition_key, {}).update(rows)
+            self.written[partition_key].update(rows)
 
 
 class DryRun:
@@ -334,7 +337,9 @@ def _serialize_tables(state: State) -> dict[str, dict[str, Any]]:
     tables: dict[str, dict[str, Any]] = {}
     for (table, _), rows in state.items():
         if table != timers.TABLE:
-            tables.setdefault(table, {}).update({key.decode(): decode_row(value) for key, value in rows.items()})
+            for key, stored in rows.items():
+                if key < state_rows.INDEX_START:
+                    tables.setdefault(table, {})[key.decode()] = decode_row(state_rows.unwrap(stored, time_ms=0))
     return tables
 
 

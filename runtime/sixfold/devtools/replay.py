@@ -29,6 +29,7 @@ from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.devtools import dry_run, recording
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.state import rows as state_rows
 from sixfold.state import timers
 from sixfold_events import DecodeError, cloudevents
 from sixfold_events.type_registry import TypeRegistry
@@ -168,10 +169,10 @@ class _Replayer:
                 self._dry_run.commit([result])
                 self._add_result(result)
         self._fire(self._capture.head.captured_ms)
-        for (table, number), rows in sorted(self._dry_run.rows.written.items()):
-            live_rows = {
-                key.decode(): dry_run.decode_row(value) for key, value in sorted(rows.items()) if value is not None
-            }
+        for (table, number), written in sorted(self._dry_run.rows.written.items()):
+            stored = await written.scan(None, table, number, start=b"", end=None, limit=None)
+            visible = state_rows.list_visible(stored, self._capture.head.captured_ms)
+            live_rows = {key.decode(): dry_run.decode_row(data) for key, data in visible}
             if live_rows and table != timers.TABLE:
                 self._result.rows[f"{table}/{number}"] = live_rows
         self._result.timers = serialize_timers(self._timers.values(), self._registry)
@@ -400,7 +401,8 @@ def _compare_final_state(capture: recording.Recording, replay: Replay, registry:
         if row.table == timers.TABLE:
             recorded_timers.append(timers.decode(row.value))
         elif row.partition in after:
-            rows.setdefault(f"{row.table}/{row.partition}", {})[row.key.decode()] = dry_run.decode_row(row.value)
+            for key, data in state_rows.list_visible([(row.key, row.value)], capture.head.captured_ms):
+                rows.setdefault(f"{row.table}/{row.partition}", {})[key.decode()] = dry_run.decode_row(data)
     actual_rows = {
         name: table_rows for name, table_rows in replay.rows.items() if int(name.rpartition("/")[2]) in after
     }

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 
 from sixfold.bus.base import Rows, State, SyncRowReader
-from sixfold.state.table import TableReader
+from sixfold.state.overlay import Overlay, TableReader
 
 ROWS_MAX = 4_000
 """Maximum number of cached rows per table partition. More rows would slow down reads, because they exceed the CPU
@@ -57,6 +57,8 @@ class Tables:
         self._committing: deque[State] = deque()
         """Writes that are being committed, oldest first."""
         self._caches: dict[tuple[str, int], _PartitionCache] = {}
+        self._overlays: dict[tuple[str, int], Overlay] = {}
+        """All uncommitted writes of the table partitions that were scanned since their last commit."""
         self._get_stored_row = reader.get_row_nowait
 
     @property
@@ -109,15 +111,18 @@ class Tables:
                 self._rotate(cache)
             return value
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        """All rows of a table's partition, sorted by key, including uncommitted writes."""
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        """Does the same as `Consumer.scan_rows`, including uncommitted writes."""
         table_partition = table, partition
-        # Writes that are committed during the read may be missing in its result.
-        layers = [*self._committing, self._staged]
-        rows: dict[bytes, bytes | None] = dict(await self._reader.scan_rows(table, partition))
-        for layer in (*layers, *self._committing, self._staged):
-            rows.update(layer.get(table_partition, {}))
-        return [(key, value) for key, value in sorted(rows.items()) if value is not None]
+        overlay = self._overlays.get(table_partition)
+        if overlay is None:
+            overlay = self._overlays[table_partition] = Overlay()
+            for layer in (*self._committing, self._staged):
+                overlay.update(layer.get(table_partition, {}))
+        # The overlay keeps writes that are committed during the read, which may be missing in its result.
+        return await overlay.scan(self._reader, table, partition, start=start, end=end, limit=limit)
 
     def _find_uncommitted(self, table_partition: tuple[str, int], key: bytes) -> Rows | None:
         """Returns the newest set of uncommitted rows that contains `key`, or None. `table_partition` is (table, partition)."""
@@ -138,6 +143,8 @@ class Tables:
                 self._staged[table_partition] = dict(rows)
             else:
                 written.update(rows)
+            if table_partition in self._overlays:
+                self._overlays[table_partition].update(rows)
 
     @property
     def has_staged_writes(self) -> bool:
@@ -159,6 +166,7 @@ class Tables:
         A commit is pending from the moment when the method `pop_writes` returns its writes.
         """
         for table_partition, rows in self._committing.popleft().items():
+            self._overlays.pop(table_partition, None)
             cache = self._caches.get(table_partition)
             if cache is None:
                 continue  # this table partition is never read

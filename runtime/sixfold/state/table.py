@@ -2,81 +2,207 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
-
-import msgspec
+import copy
+import math
+from typing import Any, Generic, TypeVar, overload
 
 from sixfold import errors
-from sixfold.bus.base import ROW_BYTES_MAX, Rows, SyncRowReader
+from sixfold.bus.base import ROW_BYTES_MAX, Rows
+from sixfold.state import rows
+from sixfold.state.codec import Codec, RowTypeError, RowValueError, get_codec
+from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
+
+__all__ = ["RowKeyError", "RowTooLargeError", "Table", "TableReader", "check_row_key"]
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+TTL_S_MAX = 100 * 366 * 86400
 
 
 class RowTooLargeError(errors.PermanentError):
     """A handler wrote a row that is too large for the bus. Retries do not help."""
 
 
-class TableReader(Protocol):
-    """Interface for reading the committed rows of state tables. The bus's group consumers implement it."""
-
-    @property
-    def get_row_nowait(self) -> SyncRowReader | None:
-        """A synchronous version of the method `get_row`; None if this reader cannot read rows synchronously."""
-
-    async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None: ...
-
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]: ...
+class RowKeyError(errors.DeclarationError):
+    """A handler used a row that does not belong to the key of its event."""
 
 
-class Table:
+def check_row_key(table: str, key: str, event_key: bytes | None) -> None:
+    """Raises RowKeyError unless `key` is `event_key`, or begins with it and `/`. Events without a key may use all rows.
+
+    Rows belong to a partition, and the event's key selects the partition. So the rows of another key are usually in
+    another partition, where the handler would not find them.
+    """
+    if event_key is None:
+        return
+    encoded = key.encode()
+    if encoded == event_key or encoded.startswith(event_key + b"/"):
+        return
+    own_key = event_key[:100].decode(errors="backslashreplace")
+    raise RowKeyError(
+        f"table {table!r}: expected the event's key {own_key!r} or a key that begins with {own_key + '/'!r}, found "
+        f"{key[:100]!r}. The rows of other keys are in other partitions. To give the events this key, declare key_by=. "
+        "For a table with a separate copy in each partition, declare shared_tables="
+    )
+
+
+class Table(Generic[T]):
     """A key-value table of the function, limited to the partition of the handled record.
 
-    Changes are committed with the record's offset. Keys are text. Values can be of any type that msgspec encodes as
-    MessagePack.
+    Changes are committed with the record's offset. Keys are text. Values have the table's type.
     """
 
-    def __init__(self, name: str, partition: int, reader: TableReader) -> None:
+    def __init__(
+        self,
+        name: str,
+        partition: int,
+        reader: TableReader,
+        value_type: Any = Any,
+        *,
+        time_ms: int = 0,
+        event_key: bytes | None = None,
+        batch_writes: Overlay | None = None,
+    ) -> None:
+        """Opens a table for one attempt to handle one record.
+
+        `time_ms` is the time by which rows expire. `event_key` limits the keys (`check_row_key`). `batch_writes` has
+        the writes of all records of a batch; this table sees them, and adds its own.
+        """
         self.name = name
         self._partition = partition
         self._reader = reader
-        self._writes: dict[str, bytes | None] = {}
+        self.codec: Codec[T] = get_codec(value_type)
+        self._time_ms = time_ms
+        self.event_key = event_key
+        self._overlay = Overlay() if batch_writes is None else batch_writes
+        self._own_writes = self._overlay.rows if batch_writes is None else {}
+
+    @overload
+    async def get(self, key: str) -> T | None: ...
+
+    @overload
+    async def get(self, key: str, default: T) -> T: ...
+
+    @overload
+    async def get(self, key: str, default: D) -> T | D: ...
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """Returns the value of `key`, or `default` if there is none. It sees this handler's uncommitted writes."""
-        if key in self._writes:
-            data = self._writes[key]
-        elif (get_row_nowait := self._reader.get_row_nowait) is not None:
-            data = get_row_nowait(self.name, self._partition, key.encode())
-        else:
-            data = await self._reader.get_row(self.name, self._partition, key.encode())
-        return default if data is None else msgspec.msgpack.decode(data)
+        """Returns the value of `key`, or `default` if there is none. It sees this handler's uncommitted writes.
 
-    def put(self, key: str, value: Any) -> None:
-        """Stores a row when the handler returns.
-
-        Raises RowTooLargeError above `ROW_BYTES_MAX`, including the key.
+        Raises RowTypeError if the stored value does not have the table's type.
         """
-        self._write(key, msgspec.msgpack.encode(value))
+        encoded_key = self._encode_key(key)
+        if encoded_key in self._overlay.rows:
+            stored = self._overlay.rows[encoded_key]
+        elif (get_row_nowait := self._reader.get_row_nowait) is not None:
+            stored = get_row_nowait(self.name, self._partition, encoded_key)
+        else:
+            stored = await self._reader.get_row(self.name, self._partition, encoded_key)
+        data = rows.unwrap(stored, self._time_ms)
+        return default if data is None else self._decode(key, data)
+
+    def put(self, key: str, value: T, *, ttl_s: float | None = None) -> None:
+        """Stores a row when the handler returns. It expires after `ttl_s` seconds, or never.
+
+        Raises RowValueError if `get` would not return the same value with the same type. Raises RowTooLargeError above
+        `ROW_BYTES_MAX`, including the key.
+        """
+        encoded_key = self._encode_key(key)
+        try:
+            data = self.codec.encode(value)
+        except RowValueError as error:
+            raise RowValueError(f"{self._describe_row(key)}: {error}") from error.__cause__
+        if ttl_s is None:
+            self._write(encoded_key, data)
+            return
+        if not 0 < ttl_s <= TTL_S_MAX:
+            raise RowValueError(
+                f"{self._describe_row(key)}: ttl_s is {ttl_s}, expected more than 0 seconds and at most 100 years"
+            )
+        ttl_ms = math.ceil(ttl_s * 1000)
+        expires_ms = self._time_ms + ttl_ms
+        self._write(encoded_key, rows.add_expiry(data, expires_ms))
+        self._write(rows.create_index_entry(encoded_key, expires_ms, ttl_ms).encode(), b"")
 
     def delete(self, key: str) -> None:
         """Deletes the row `key`. The deletion is stored after the function's handler has returned."""
-        self._write(key, None)
+        self._write(self._encode_key(key), None)
 
-    def _write(self, key: str, data: bytes | None) -> None:
-        size = len(key.encode()) + len(data or b"")
-        if size > ROW_BYTES_MAX:
-            raise RowTooLargeError(
-                f"table {self.name!r}: the row {key[:100]!r} has {size} bytes, the limit is {ROW_BYTES_MAX}; "
-                "split it over several keys, or store large data elsewhere and keep a reference"
-            )
-        self._writes[key] = data
+    async def scan(
+        self, prefix: str = "", *, after: str | None = None, limit: int | None = None
+    ) -> list[tuple[str, T]]:
+        """Returns the rows whose keys begin with `prefix`, sorted by key, including this handler's own writes.
 
-    async def items(self) -> list[tuple[str, Any]]:
-        """All rows of this partition, sorted by key, including this handler's own writes."""
-        rows: dict[str, bytes | None] = {
-            key.decode(): value for key, value in await self._reader.scan_rows(self.name, self._partition)
-        }
-        rows.update(self._writes)
-        return [(key, msgspec.msgpack.decode(value)) for key, value in sorted(rows.items()) if value is not None]
+        It starts after the key `after`, and returns at most `limit` rows. If `prefix` is the event's key, the result
+        has the rows of this key only: "ada" and "ada/1", but not "adam". A shared table has no such limit.
+        """
+        if limit is not None and limit < 0:
+            raise errors.PermanentError(f"table {self.name!r}: limit is {limit}, expected 0 or more rows")
+        encoded_prefix = self._encode_key(prefix)
+        first = b"" if after is None else after.encode() + b"\0"
+        found: list[tuple[bytes, bytes]] = []
+        if encoded_prefix == self.event_key:
+            found = await self._scan_range(max(first, encoded_prefix), encoded_prefix + b"\0", limit)
+            encoded_prefix += b"/"
+        rows_left = None if limit is None else limit - len(found)
+        found += await self._scan_range(max(first, encoded_prefix), encoded_prefix + rows.INDEX_START, rows_left)
+        return [(key.decode(), self._decode(key.decode(), data)) for key, data in found]
 
     def writes(self) -> Rows:
         """Returns the rows that the handler has written, encoded for the commit. A deleted row has the value None."""
-        return {key.encode(): value for key, value in self._writes.items()}
+        return self._own_writes
+
+    def reopen(self, value_type: Any, event_key: bytes | None) -> Table[Any]:
+        """Returns this table with another type or event key. Both objects have the same writes."""
+        codec = get_codec(value_type)
+        if codec is self.codec and event_key == self.event_key:
+            return self
+        table = copy.copy(self)
+        table.codec = codec
+        table.event_key = event_key
+        return table
+
+    async def _scan_range(self, start: bytes, end: bytes, limit: int | None) -> list[tuple[bytes, bytes]]:
+        """Returns the first `limit` rows from `start` to before `end` that have not expired."""
+        found: list[tuple[bytes, bytes]] = []
+        page_rows = limit
+        while start < end and (limit is None or len(found) < limit):
+            page = await self._overlay.scan(
+                self._reader, self.name, self._partition, start=start, end=end, limit=page_rows
+            )
+            found += rows.list_visible(page, self._time_ms)
+            if page_rows is None or len(page) < page_rows:
+                break
+            last_key, _ = page[-1]
+            start = last_key + b"\0"
+            page_rows = min(4 * page_rows, PAGE_ROWS_MAX)
+        return found[:limit]
+
+    def _encode_key(self, key: str) -> bytes:
+        try:
+            encoded_key = key.encode()
+        except (AttributeError, UnicodeEncodeError):
+            raise RowValueError(f"table {self.name!r}: expected text as a key, found {key!r}; convert it") from None
+        if encoded_key != self.event_key:
+            check_row_key(self.name, key, self.event_key)
+        return encoded_key
+
+    def _decode(self, key: str, data: bytes) -> T:
+        try:
+            return self.codec.decode(data)
+        except RowTypeError as error:
+            raise RowTypeError(f"{self._describe_row(key)}: {error}") from error.__cause__
+
+    def _write(self, key: bytes, stored: bytes | None) -> None:
+        size = len(key) + len(stored or b"")
+        if size > ROW_BYTES_MAX:
+            raise RowTooLargeError(
+                f"table {self.name!r}: the row {key[:100].decode(errors='replace')!r} has {size} bytes, the limit is "
+                f"{ROW_BYTES_MAX}; split it over several keys, or store large data elsewhere and keep a reference"
+            )
+        self._overlay.write(key, stored)
+        self._own_writes[key] = stored
+
+    def _describe_row(self, key: str) -> str:
+        return f"table {self.name!r}, row {key[:100]!r}"

@@ -68,7 +68,7 @@ class Rows(Protocol):
 
     def delete(self, key: str) -> None: ...
 
-    async def items(self) -> list[tuple[str, Any]]: ...
+    async def scan(self) -> list[tuple[str, Any]]: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -205,7 +205,7 @@ class Window:
         if next_end is not None and next_end <= now:
             closed, next_end = await self._close(now)
             outcome.closed.extend(closed)
-        self._rows.put(_PROGRESS, (latest, next_end))
+        self._rows.put(_PROGRESS, [latest, next_end])
         return outcome
 
     async def _fold(
@@ -238,10 +238,10 @@ class Window:
                 self._rows.delete(row)
                 first, last = min(first, start), max(last, end)
             else:
-                other_sessions.append((start, end))
+                other_sessions.append([start, end])
         aggregate = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
         self._rows.put(_format_row_key(last + gap, first, key), aggregate)
-        self._rows.put(index, sorted([*other_sessions, (first, last)]))
+        self._rows.put(index, sorted([*other_sessions, [first, last]]))
         end_ms = last + gap
         return Added([]), end_ms if next_end is None else min(next_end, end_ms)
 
@@ -251,10 +251,10 @@ class Window:
         if at_ms < before:
             return Added([], late=True), next_end
         size, row = round(spec.size_s * _MS), f"values/{key}"
-        old: list[tuple[int, Any]] = await self._rows.get(row, [])
+        old: list[list[Any]] = await self._rows.get(row, [])
         oldest = max(before, at_ms - spec.grace_ms) - size  # events that are still accepted do not reach back further
         values = sorted(
-            [*(timed_value for timed_value in old if timed_value[0] > oldest), (at_ms, value)],
+            [*(timed_value for timed_value in old if timed_value[0] > oldest), [at_ms, value]],
             key=lambda timed_value: timed_value[0],
         )
         self._rows.put(row, values)
@@ -276,7 +276,7 @@ class Window:
         """
         closed: list[Closed] = []
         closes_left = CLOSED_PER_EVENT_MAX
-        for row, value in await self._rows.items():
+        for row, value in await self._rows.scan():
             if row[0].isdigit():  # sorted by end
                 end, start, key = _parse_row_key(row)
                 if end > now or not closes_left:

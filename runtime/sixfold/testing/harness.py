@@ -31,8 +31,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 
-import msgspec
-
 from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import open_bus, reader
@@ -40,6 +38,8 @@ from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicS
 from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
+from sixfold.state import codec
+from sixfold.state import rows as state_rows
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.worker import runner
@@ -413,9 +413,11 @@ class Harness:
         return worker
 
     async def table(self, function: AnyFunction, name: str) -> dict[str, Any]:
-        """All stored rows of a function's table, from all partitions, decoded."""
-        rows = await self.table_rows(function, name)
-        return {key.decode(): msgspec.msgpack.decode(value) for key, value in rows.items()}
+        """All rows of a function's table that have not expired, from all partitions, with their declared type."""
+        value_codec = codec.get_codec(function.table_types.get(name, Any))
+        stored = await self.table_rows(function, name)
+        visible = state_rows.list_visible(stored.items(), clocks.now_ms(self.clock))
+        return {key.decode(): value_codec.decode(data) for key, data in visible}
 
     async def table_rows(self, function: AnyFunction, name: str) -> dict[bytes, bytes]:
         """Returns all stored rows of the function's table `name`, from all partitions, as undecoded bytes."""

@@ -116,7 +116,9 @@ class _NoRows:
             "a CPU-bound handler has no tables; emit an event, and write the table in the function that consumes it"
         )
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
         raise NoTableError(
             "a CPU-bound handler has no tables; emit an event, and write the table in the function that consumes it"
         )

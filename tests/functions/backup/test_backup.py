@@ -46,7 +46,7 @@ from sixfold_functions.backup import (
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.git.client import GitRepositories, git
 from sixfold_functions.git.push_events import PushEventPublisher
-from sixfold_functions.kms import handlers, serving
+from sixfold_functions.kms import handlers
 from sixfold_functions.root_key import file_format, root_key
 from sixfold_functions.root_key.seals.seal import UnsealSecret
 from sixfold_functions.root_key.vault import Vault
@@ -343,7 +343,7 @@ async def test_a_destroyed_domain_key_leaves_the_store_and_old_seconds_get_the_k
 @pytest.mark.parametrize("pause_s", [0, DAY_S], ids=["same generation", "later generation"])
 async def test_going_back_in_time_costs_no_later_restore_a_key(system: System, pause_s: int) -> None:
     """The restored system destroys the domain key, after it has encrypted the keys that it knows with a new one."""
-    group, table = handlers.serve.name, serving.STATE
+    group, table = handlers.serve.name, handlers.serve.tables[0]
     assert (group, table) == keys.RECENT
     async with system.bus.assign([ORDERS], group=group) as consumer:
         new = [NewRecord(KEYS.name, b"epoch 1", key=b"early")]

@@ -14,11 +14,9 @@ import structlog
 from tests.support import disks
 
 from sixfold.process import Process
-from sixfold.state.table import Table
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.kms import engine
 from sixfold_functions.kms.crypto import self_tests
-from sixfold_functions.kms.replay_cache import SWEEP_MS, ReplayCache
 from sixfold_functions.root_key import root_key, vault
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
@@ -148,33 +146,3 @@ asyncio.run(main(sys.argv[1]))
 """
     completed = subprocess.run([sys.executable, "-c", code, str(tmp_path)], capture_output=True, check=True, text=True)
     assert completed.stdout.split()[-2:] == ["0", "0"]
-
-
-KEEP_MS = 600_000
-
-
-class EmptyRowStore:
-    """What a bus has stored."""
-
-    get_row_nowait = None
-
-    async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
-        return None
-
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
-        return []
-
-
-async def test_a_request_is_remembered_and_then_forgotten() -> None:
-    table = Table("state", 0, EmptyRowStore())
-    table.put("alias/alias/a", "key")
-    replay_cache, now_ms = ReplayCache(table), 1_790_000_000_000
-    assert not await replay_cache.has("first")
-    await replay_cache.add("first", now_ms, keep_ms=KEEP_MS)
-    for minute in range(1, 11):
-        await replay_cache.add(f"r{minute}", now_ms + minute * SWEEP_MS, keep_ms=KEEP_MS)
-        assert await replay_cache.has("first")
-    await replay_cache.add("last", now_ms + 11 * SWEEP_MS, keep_ms=KEEP_MS)
-    assert not await replay_cache.has("first")
-    assert await replay_cache.has("r1")
-    assert await table.get("alias/alias/a") == "key"

@@ -157,7 +157,7 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
             table.put("sum", await table.get("sum", 0) + order.number)
             table.put(str(order.number), 1)
             table.delete(str(order.number - 1))
-            assert {"5": 1, **dict(await table.items())} == {
+            assert {"5": 1, **dict(await table.scan())} == {
                 "5": 1,
                 "sum": await table.get("sum"),
                 str(order.number): 1,

@@ -84,10 +84,12 @@ async def test_events_wait_until_the_handled_ids_can_be_read(in_batches: bool, m
     failures = [BusUnavailableError("the bus is away")] * 3
     scan_rows = consumer.BaseConsumer.scan_rows
 
-    async def failing(self: consumer.BaseConsumer, table: str, partition: int) -> list[tuple[bytes, bytes]]:
+    async def failing(
+        self: consumer.BaseConsumer, table: str, partition: int, **options: Any
+    ) -> list[tuple[bytes, bytes]]:
         if table == SEEN_TABLE and failures:
             raise failures.pop()
-        return await scan_rows(self, table, partition)
+        return await scan_rows(self, table, partition, **options)
 
     monkeypatch.setattr(consumer.BaseConsumer, "scan_rows", failing)
     bill = recording_function(handled, delivery="effectively-once", retry=Retry(attempts_max=1, backoff_s=0.01))

@@ -176,7 +176,7 @@ def test_cron_follows_its_time_zone() -> None:
     assert Interval(10).compute_next_ms(10_000) == 20_000
 
 
-async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Closed], int, list[Any], Table]:
+async def feed(spec: Spec, events: list[tuple[str, int, int]]) -> tuple[list[Closed], int, list[Any], Table[Any]]:
     """Closed windows, number of late events, values of `Sliding`, and the table."""
     rows, closed, late, values = Table("w", 0, StoredRows()), [], 0, []
     for key, at_ms, value in events:
@@ -224,7 +224,7 @@ async def test_sessions_agree_with_the_model(events: Any, gap_s: int) -> None:
                 model.append(Closed(key, at, at + gap_s * 1000, value))
     closed, late, _, rows = await feed(spec, [*events, ("z", 10**9, 0)])
     assert (sorted(closed), late) == (sorted(model), 0)
-    assert not [key for key, _ in await rows.items() if key.endswith(("/a", "/b"))]
+    assert not [key for key, _ in await rows.scan() if key.endswith(("/a", "/b"))]
 
 
 async def test_joined_sessions_are_merged_in_the_order_of_their_times() -> None:
@@ -245,7 +245,7 @@ async def test_sliding_windows_agree_with_the_model(events: Any) -> None:
     _, late, values, rows = await feed(spec, [*events, ("a", 10**9, 0)])
     assert (values[:-1], late) == (expected, expected.count(None))
     assert await rows.get("values/a") == [[10**9, 0]], "what no window covers any more is gone"
-    assert not [key for key, _ in await rows.items() if key.endswith("/b")], "so is a key that is no longer sent"
+    assert not [key for key, _ in await rows.scan() if key.endswith("/b")], "so is a key that is no longer sent"
 
 
 async def test_the_next_events_close_the_windows_that_are_too_many_for_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,14 @@ from sixfold_functions.root_key.root_key import RootKeyError
 from sixfold_functions.root_key.vault import open_vault
 
 TREES = "trees"
-EMPTY_TREE_ROW = (-1, 0, ())
+
+
+class TreeRow(NamedTuple):
+    """The stored tree of a chain, and the offset of the last record in it."""
+
+    offset: int = -1
+    size: int = 0
+    hashes: tuple[bytes, ...] = ()
 
 
 class GrownTree(NamedTuple):
@@ -36,8 +43,8 @@ async def add_entries(
     last = {event.chain: index for index, event in enumerate(events)}
     rows: dict[str, tuple[int, merkle.Frontier]] = {}
     for chain, index in last.items():
-        offset, size, hashes = await ctx[index].table(TREES).get(chain, EMPTY_TREE_ROW)
-        rows[chain] = offset, merkle.Frontier(size, tuple(hashes))
+        offset, size, hashes = await ctx[index].table(TREES, TreeRow).get(chain, TreeRow())
+        rows[chain] = offset, merkle.Frontier(size, hashes)
     for event, event_entries, record in zip(events, entries, ctx.records, strict=True):
         offset, tree = rows[event.chain]
         if record.offset > offset:
@@ -47,7 +54,7 @@ async def add_entries(
     grown_trees = {}
     for chain, index in last.items():
         offset, tree = rows[chain]
-        ctx[index].table(TREES).put(chain, (offset, tree.size, tree.hashes))
+        ctx[index].table(TREES, TreeRow).put(chain, TreeRow(offset, tree.size, tree.hashes))
         grown_trees[chain] = GrownTree(tree, index)
     return grown_trees
 

@@ -51,8 +51,11 @@ async def update_pull_request(changed: RemoteChanged, link: Connection, local_mi
     """Fetches the commits of the pull request that a webhook has reported, and emits its change."""
     reported = changed.pull_request
     assert reported is not None
-    table, key = ctx.table("pull_requests"), f"{link.repository_id}/{reported.number}"
-    last_state = msgspec.convert(await table.get(key), PullRequestState | None)
+    table, key = (
+        ctx.table("pull_requests", PullRequestState),
+        f"{changed.repository}/{link.repository_id}/{reported.number}",
+    )
+    last_state = await table.get(key)
     change = classify_change(last_state, reported, changed.digest)
     if change is None:
         return

@@ -580,7 +580,7 @@ class Broker:
     def _scan_state(self, request: protocol.Call) -> protocol.Reply:
         assert isinstance(request, protocol.ScanState)
         rows, has_more = self._group_offsets.scan_state(
-            request.group, request.table, request.partition, request.after, _ROWS_BYTES_MAX
+            request.group, request.table, request.partition, request.start, request.end, request.limit, _ROWS_BYTES_MAX
         )
         return protocol.Rows(id=request.id, rows=rows, has_more=has_more)
 

@@ -122,8 +122,8 @@ class EmbeddedBus:
 
     async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
         validation.check_table_name(table)
-        request = protocol.ScanState(group=group, table=table, partition=partition, after=None)
-        return (await self._connection.call(request, protocol.Rows)).rows[:rows_max]
+        request = protocol.ScanState(group=group, table=table, partition=partition, limit=rows_max)
+        return (await self._connection.call(request, protocol.Rows)).rows
 
     def open_exporter(self, without: Sequence[str]) -> changes.Exporter:
         """Starts an export of this bus, for a backup.

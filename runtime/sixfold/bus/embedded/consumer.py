@@ -472,12 +472,19 @@ class BaseConsumer:
         rows = (await self._connection.call(request, protocol.Rows)).rows
         return rows[0][1] if rows else None
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
         rows, has_more = list[tuple[bytes, bytes]](), True
-        while has_more:
+        while has_more and len(rows) != limit:
             request = protocol.ScanState(
-                group=self._group or "", table=table, partition=partition, after=rows[-1][0] if rows else None
+                group=self._group or "",
+                table=table,
+                partition=partition,
+                start=rows[-1][0] + b"\0" if rows else start,
+                end=end,
+                limit=None if limit is None else limit - len(rows),
             )
             reply = await self._connection.call(request, protocol.Rows)
             rows += reply.rows

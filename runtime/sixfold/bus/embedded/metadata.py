@@ -258,18 +258,19 @@ class GroupOffsets:
         return None if row is None else row[0]
 
     def scan_state(
-        self, group: str, table: str, partition: int, after: bytes | None, bytes_max: int
+        self, group: str, table: str, partition: int, start: bytes, end: bytes | None, limit: int | None, bytes_max: int
     ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Returns the rows of a state table with keys above `after`, sorted by key, up to about `bytes_max`.
+        """Returns the rows of a state table with keys from `start` to before `end`, sorted by key.
 
-        Also returns whether more rows may follow.
+        Stops after `limit` rows or about `bytes_max`. Also returns whether more rows may follow.
         """
         rows: list[tuple[bytes, bytes]] = []
-        first = b"" if after is None else after + b"\0"  # a plain bound, so that SQLite seeks instead of scanning
         for key, value in self._execute(
             "SELECT key, value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key >= ? ORDER BY key",
-            (self._groups.get(group), table, partition, first),
+            (self._groups.get(group), table, partition, start),
         ):
+            if len(rows) == limit or (end is not None and key >= end):
+                break
             rows.append((key, value))
             bytes_max -= len(key) + len(value)
             if bytes_max <= 0:

@@ -113,7 +113,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 8
+VERSION = 9
 """Version of this protocol. Both ends must use the same."""
 
 
@@ -237,13 +237,15 @@ class GetState(_Message, tag=9, kw_only=True):
 
 
 class ScanState(_Message, tag=10, kw_only=True):
-    """Requests the rows of a state table whose keys are greater than the field `after`, up to about 1 MiB of them."""
+    """Requests the rows of a state table with keys from `start` to before `end`: at most `limit`, and about 1 MiB."""
 
     id: int = 0
     group: str
     table: str
     partition: int
-    after: bytes | None
+    start: bytes = b""
+    end: bytes | None = None
+    limit: int | None = None
 
 
 class Fetch(_Message, tag=11, kw_only=True):

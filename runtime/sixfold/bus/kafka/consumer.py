@@ -40,7 +40,7 @@ from sixfold.bus.kafka import (
 )
 from sixfold.bus.kafka.record_buffer import FetchedBatches
 from sixfold.bus.kafka.state import store
-from sixfold.bus.kafka.state.restore import Standby
+from sixfold.bus.kafka.state.restore import BATCH_ROWS, Standby
 
 # Partition assignment: partition p of every topic goes to the same member, so that these partitions can share tables.
 
@@ -531,13 +531,20 @@ class KafkaConsumer:
             self._stores[table, partition] = partition_store
         return partition_store
 
-    async def scan_rows(self, table: str, partition: int) -> list[tuple[bytes, bytes]]:
+    async def scan_rows(
+        self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
         rows: list[tuple[bytes, bytes]] = []
-        while page := self._commit_coordinator.tables.read_page(table, partition, rows[-1][0] if rows else None):
+        while True:
+            count = BATCH_ROWS if limit is None else min(BATCH_ROWS, limit - len(rows))
+            page = self._commit_coordinator.tables.read_page(table, partition, start, end, count)
             rows += page
+            if len(page) < count or len(rows) == limit:
+                return rows
+            last_key, _ = page[-1]
+            start = last_key + b"\0"
             await asyncio.sleep(0)  # reading a large table must not delay heartbeats
-        return rows
 
     def _check_state(self, table: str, partition: int) -> None:
         validation.check_table_name(table)

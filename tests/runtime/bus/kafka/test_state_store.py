@@ -21,7 +21,7 @@ CLOCK = ManualClock(0)
 
 def read_rows(state_store: StateStore, partition: int = 0, page_size: int = 2) -> list[tuple[bytes, bytes]]:
     rows: list[tuple[bytes, bytes]] = []
-    while page := state_store.read_page("topic", partition, rows[-1][0] if rows else None, page_size):
+    while page := state_store.read_page("topic", partition, rows[-1][0] + b"\0" if rows else b"", None, page_size):
         assert len(page) <= page_size
         rows += page
     return rows

@@ -91,19 +91,23 @@ class ReplicaRows:
             else:
                 transaction.delete(lmdb_key, db=self._database)
 
-    def read_page(self, transaction: Any, prefix: bytes, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
-        """Returns up to `count` rows of a table replica, sorted by key. Only keys greater than `after` are included.
+    def read_page(
+        self, transaction: Any, prefix: bytes, start: bytes, end: bytes | None, count: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns up to `count` rows of a table replica with keys from `start` to before `end`, sorted by key.
 
         `prefix` is the key prefix that identifies the replica.
         """
         page_rows: list[tuple[bytes, bytes]] = []
         with self.cursor(transaction) as cursor:
-            for lmdb_key, value in self._iter_entries(cursor, prefix, (after or b"")[:KEY_PREFIX_BYTES]):
+            for lmdb_key, value in self._iter_entries(cursor, prefix, start[:KEY_PREFIX_BYTES]):
                 key = lmdb_key[self._prefix_bytes :]
+                if end is not None and key >= end:
+                    break
                 rows = [(key, value)]
                 if len(key) == KEY_PREFIX_BYTES:
                     rows = [(key + rest, value) for rest, value in _unpack_entry(value).items()]
-                page_rows += [row for row in rows if after is None or row[0] > after]
+                page_rows += [row for row in rows if start <= row[0] and (end is None or row[0] < end)]
                 if len(page_rows) >= count:
                     break
         return page_rows[:count]
@@ -403,12 +407,14 @@ class StateStore:
                 replica = self._partitions[topic, partition] = PartitionStore(self, number)
             return replica
 
-    def read_page(self, topic: str, partition: int, after: bytes | None, count: int) -> list[tuple[bytes, bytes]]:
-        """Up to `count` rows with keys above `after`, sorted by key."""
+    def read_page(
+        self, topic: str, partition: int, start: bytes, end: bytes | None, count: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Up to `count` rows with keys from `start` to before `end`, sorted by key."""
         self._write()
         with self._translate_errors():
             number = self.get_partition(topic, partition).number
-            return [] if number is None else self.file.rows.read_page(self.file.transaction, number, after, count)
+            return [] if number is None else self.file.rows.read_page(self.file.transaction, number, start, end, count)
 
     def get_applied_offsets(self, topic: str, partition: int) -> dict[str, int]:
         """Returns how far the local replica of a changelog partition has got in each input topic of the function.

@@ -21,7 +21,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import admin, connection, offsets
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, store
-from sixfold.bus.kafka.state.restore import BATCH_ROWS, Logs, RestoreProgress, Restorer
+from sixfold.bus.kafka.state.restore import Logs, RestoreProgress, Restorer
 
 
 class _OwnedReplica(NamedTuple):
@@ -69,13 +69,15 @@ class Tables:
         replica = self._get_readable(table, partition)
         return replica.partition_store if replica else None
 
-    def read_page(self, table: str, partition: int, after: bytes | None) -> list[tuple[bytes, bytes]]:
-        """Returns the next rows of a table's partition with keys above `after`, sorted by key; empty at the end.
+    def read_page(
+        self, table: str, partition: int, start: bytes, end: bytes | None, count: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns up to `count` rows of a table's partition with keys from `start` to before `end`, sorted by key.
 
         Raises BusUnavailableError if the local replica is invalid after a failed disk write.
         """
         replica = self._get_readable(table, partition)
-        return self._store.read_page(replica.topic, partition, after, BATCH_ROWS) if replica else []
+        return self._store.read_page(replica.topic, partition, start, end, count) if replica else []
 
     def _get_readable(self, table: str, partition: int) -> _OwnedReplica | None:
         if self._store.losses != self._losses:

@@ -1,0 +1,155 @@
+"""`Codec`: encodes the values of tables and windows as MessagePack, and decodes them with their declared type.
+
+MessagePack has fewer types than Python. So `encode` decodes each value once, and rejects it if the result differs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import decimal
+import functools
+import reprlib
+from collections.abc import Sequence
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from sixfold import errors
+
+T = TypeVar("T")
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+"""Types that MessagePack has itself."""
+_encode = msgspec.msgpack.encode
+
+
+class RowValueError(errors.PermanentError):
+    """A handler wrote a value that could not be read back unchanged. Retries do not help."""
+
+
+class RowTypeError(errors.DeclarationError):
+    """The declared type of a table cannot be stored, or a stored row does not have this type."""
+
+
+class Codec(Generic[T]):
+    """Converts between values of one type and bytes. `Any` stands for the types that MessagePack has itself."""
+
+    def __init__(self, value_type: Any) -> None:
+        """Raises RowTypeError if msgspec cannot decode `value_type`."""
+        self.value_type = value_type
+        try:
+            self._decode = msgspec.msgpack.Decoder(value_type).decode
+        except (TypeError, NameError) as error:
+            raise RowTypeError(f"expected a type that msgspec can decode, found {value_type!r}: {error}") from error
+        self._unchanged_types = _SCALARS if value_type is Any else _SCALARS & {value_type}
+
+    def encode(self, value: T) -> bytes:
+        """Returns the bytes of `value`. Raises RowValueError if `decode` would return another value or type."""
+        try:
+            data = _encode(value)
+            if type(value) in self._unchanged_types:
+                return data
+            difference = _find_difference(value, self._decode(data))
+        except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            raise self._value_error(f"cannot store {_describe(value)}: {error}") from error
+        if difference is not None:
+            raise self._value_error(
+                f"{_describe(difference.written)} would be read back as {_describe(difference.read)}"
+            )
+        return data
+
+    def decode(self, data: bytes) -> T:
+        """Returns the value of `data`. Raises RowTypeError if it does not have the declared type."""
+        try:
+            value: T = self._decode(data)
+        except msgspec.DecodeError as error:
+            raise RowTypeError(
+                f"the stored value does not have the type {format_type(self.value_type)}: {error}. Declare a type that "
+                "also fits the stored rows (give new fields a default), or use a table with another name"
+            ) from error
+        return value
+
+    def _value_error(self, problem: str) -> RowValueError:
+        if self.value_type is Any:
+            return RowValueError(f"{problem}; convert the value, or declare its type, as in tables={{NAME: TYPE}}")
+        return RowValueError(
+            f"{problem}; the declared type is {format_type(self.value_type)}: convert the value, or change this type"
+        )
+
+
+@functools.lru_cache(1024)
+def get_codec(value_type: Any) -> Codec[Any]:
+    """Returns the codec of `value_type`. It is created at first use."""
+    return Codec(value_type)
+
+
+def format_type(value_type: Any) -> str:
+    """Returns a type as a user would write it."""
+    return value_type.__name__ if isinstance(value_type, type) else str(value_type)
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, datetime.datetime):
+        return f"the datetime {value} ({value.tzname()})"
+    return f"the {type(value).__name__} {reprlib.repr(value)}"
+
+
+class _Difference(NamedTuple):
+    written: object
+    read: object
+
+
+def _find_difference(written: Any, read: Any) -> _Difference | None:
+    """Returns the first part of `written` that has another type or value in `read`; None if there is none."""
+    kind = type(written)
+    if kind is not type(read):
+        # As in type annotations, an int is a valid float.
+        is_same = kind is int and type(read) is float and written == read
+    elif kind in _SCALARS:
+        is_same = written == read or kind is float  # NaN does not equal itself
+    elif (parts := _split(written)) is not None:
+        return _compare_parts(written, read, parts)
+    elif kind is decimal.Decimal:
+        is_same = str(written) == str(read)
+    elif kind is datetime.datetime or kind is datetime.time:
+        is_same = written == read and written.tzname() == read.tzname()
+    else:
+        is_same = written == read
+    return None if is_same else _Difference(written, read)
+
+
+def _compare_parts(written: Any, read: Any, written_parts: Sequence[Any]) -> _Difference | None:
+    read_parts = _split(read) or ()
+    if len(written_parts) != len(read_parts):
+        return _Difference(written, read)
+    for written_part, read_part in zip(written_parts, read_parts, strict=True):
+        kind = type(written_part)
+        if kind is type(read_part) and kind in _SCALARS and written_part == read_part:
+            continue  # most parts are scalars, and a call for each would double the time
+        if (difference := _find_difference(written_part, read_part)) is not None:
+            return difference
+    return None
+
+
+def _split(value: Any) -> Sequence[Any] | None:
+    """Returns the fields or elements of `value`; None if it has none."""
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if isinstance(value, (list, tuple)):
+        return value
+    if isinstance(value, dict):
+        return [*value, *value.values()]
+    if isinstance(value, (set, frozenset)):
+        return sorted(value, key=_compute_sort_key)
+    if dataclasses.is_dataclass(value):
+        return [getattr(value, field.name) for field in dataclasses.fields(value)]
+    return None
+
+
+def _compute_sort_key(value: Any) -> str:
+    """Returns a text that puts the elements of two equal sets in the same order."""
+    if isinstance(value, int) and abs(value) <= 2**53:
+        return repr(float(value))
+    parts = _split(value)
+    return repr(value) if parts is None else repr([_compute_sort_key(part) for part in parts])
