@@ -91,7 +91,7 @@ class PipelineRows:
             if row is not None and row.number <= max(before.executions, pipeline.executions) - EXECUTIONS_MAX:
                 changes[f"{name}/{execution}"] = ""
         for number in expired_numbers:
-            if (execution := await self._table.get(f"{name}#{number}")) not in retained_ids:
+            if (execution := await self._table.get(f"{name}#{number}", "")) not in retained_ids:
                 changes[f"{name}/{execution}"] = ""
             self._table.delete(f"{name}#{number}")
         changes = {key: text for key, text in changes.items() if text != self._loaded.get(key)}

@@ -62,7 +62,7 @@ class Added(NamedTuple):
 class Rows(Protocol):
     """The key-value table in which time windows are stored. Implemented by `sixfold.state.table.Table`."""
 
-    async def get(self, key: str, default: Any = None) -> Any: ...
+    async def get(self, key: str, default: Any) -> Any: ...
 
     def put(self, key: str, value: Any) -> None: ...
 
@@ -234,7 +234,7 @@ class Window:
         for start, end in await self._rows.get(index, []):  # first and last event time of each session, sorted
             if at_ms - gap < end and start < at_ms + gap:
                 row = _format_row_key(end + gap, start, key)
-                joined.append(await self._rows.get(row))
+                joined.append(await self._rows.get(row, None))
                 self._rows.delete(row)
                 first, last = min(first, start), max(last, end)
             else:
