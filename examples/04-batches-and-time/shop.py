@@ -3,7 +3,7 @@
 import operator
 from datetime import timedelta
 
-from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Tumbling, function
+from sixfold import App, Batch, BatchContext, ClosedWindow, Context, Event, PermanentError, Tumbling, function
 from sixfold_events.types.system import ScheduleFired
 
 
@@ -55,20 +55,22 @@ async def store(orders: list[OrderPlaced], ctx: BatchContext) -> None:
             ctx[index].emit(OrderStored(order_id=order.order_id))
 
 
-TAKINGS = Tumbling(name="takings", size_s=60, grace_s=5, initial=0, add=operator.add)
+def to_takings(minute: ClosedWindow) -> TakingsClosed:
+    return TakingsClosed(shop=minute.key, minute_ms=minute.start_ms, total_cents=minute.value)
+
+
+TAKINGS = Tumbling(name="takings", size_s=60, grace_s=5, initial=0, add=operator.add, result=to_takings)
 
 
 @function(
     on=OrderPlaced,
     emits=[TakingsClosed],
-    tables=["takings"],
+    windows=TAKINGS,
     filter={"value": {"shop": [{"anything-but": {"prefix": "test-"}}], "amount_cents": [{"numeric": [">", 0]}]}},
 )
 async def takings(order: OrderPlaced, ctx: Context) -> None:
     """Add up each shop's takings by the minute of the orders, test shops left out."""
-    added = await ctx.window(TAKINGS).add(order.shop, order.at_ms, order.amount_cents)
-    for closed in added.closed:
-        ctx.emit(TakingsClosed(shop=closed.key, minute_ms=closed.start_ms, total_cents=closed.value))
+    await ctx.window(TAKINGS).add(order.shop, order.at_ms, order.amount_cents)
 
 
 @function(on=[OrderStored, OrderPaid], emits=[PaymentMissing])

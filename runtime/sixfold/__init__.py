@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from sixfold.functions import Batch, Breaker, Function, Retry, function
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
-    from sixfold.state.windows import Hopping, Session, Sliding, Tumbling
+    from sixfold.state.windows import ClosedWindow, Hopping, LateEventError, Session, Sliding, Tumbling
     from sixfold_events import EncryptedValue, Event, Field, Tombstone
 
 __all__ = [
@@ -23,12 +23,14 @@ __all__ = [
     "Batch",
     "BatchContext",
     "Breaker",
+    "ClosedWindow",
     "Context",
     "EncryptedValue",
     "Event",
     "Field",
     "Function",
     "Hopping",
+    "LateEventError",
     "PermanentError",
     "Publisher",
     "Retry",
@@ -50,7 +52,7 @@ _EXPORTS = {
     "sixfold.functions": ("Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
-    "sixfold.state.windows": ("Hopping", "Session", "Sliding", "Tumbling"),
+    "sixfold.state.windows": ("ClosedWindow", "Hopping", "LateEventError", "Session", "Sliding", "Tumbling"),
     "sixfold_events": ("EncryptedValue", "Event", "Field", "Tombstone"),
 }
 

@@ -173,9 +173,16 @@ class Context(msgspec.Struct, eq=False):
     def window(self, spec: windows.Spec) -> windows.Window:
         """Opens the time windows that `spec` describes, for the partition of this record.
 
-        The table that stores them, `spec.name`, must be listed in `tables=`.
+        Raises UndeclaredTableError if the function does not list `spec` in `windows=`.
         """
-        return windows.Window(spec, self.table(spec.name), self._effects.mark_late)
+        if spec not in self.function.windows:
+            declared = ", ".join(other.name for other in self.function.windows) or "none"
+            raise UndeclaredTableError(
+                f"{self.function.name} opened window {spec.name!r}, but declares {declared}; add the same object to "
+                "windows="
+            )
+        table = self._effects.open_table(spec.name, event_key=self.record.key)
+        return windows.Window(spec, table, self._effects.time_ms)
 
     def reply(self, event: Event) -> None:
         """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.

@@ -56,8 +56,6 @@ class Effects(msgspec.Struct, eq=False):
     timers: dict[str, ScheduledEvent | None] = {}
     """Timers by name. None cancels a timer."""
     reply: Event | None = None
-    is_late: bool = False
-    """Whether the record belongs to a window that was already closed."""
     _tables: dict[str, Table[Any]] = {}
     _attributes: cloudevents.Attributes | None = None
 
@@ -76,7 +74,7 @@ class Effects(msgspec.Struct, eq=False):
 
     @property
     def time_ms(self) -> int:
-        """The time by which the rows of tables expire, in Unix milliseconds."""
+        """The time by which rows expire and windows close, in Unix milliseconds."""
         return clocks.now_ms(self.process.clock)
 
     def is_empty(self) -> bool:
@@ -110,10 +108,6 @@ class Effects(msgspec.Struct, eq=False):
         """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""
         key = self._derive_id(-1 - len(self.timers)) if name is None else f"{state_timers.NAMED_PREFIX}{name}"
         self.timers[key] = scheduled
-
-    def mark_late(self) -> None:
-        """Notes that the record belongs to a window that was already closed."""
-        self.is_late = True
 
     def continue_trace(self, traceparent: str) -> None:
         """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""

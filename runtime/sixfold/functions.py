@@ -14,13 +14,16 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, NamedTuple, ParamSpec, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
 
 from sixfold import errors, filters, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.state import codec
 from sixfold_events import Event
 from sixfold_events.types.system import ScheduleFired
+
+if TYPE_CHECKING:
+    from sixfold.state.windows import Spec
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -188,6 +191,9 @@ class Function(Generic[P, R]):
     shared_tables: tuple[str, ...] = ()
     """Those of `tables` whose rows belong to no key: each partition has its own copy, which all its events share. In
     other tables, a row's key must be the event's key, or begin with it and `/`."""
+    windows: tuple[Spec, ...] = ()
+    """Windows that `ctx.window` may open; see `state/windows.py`. They need `ordering="time"`. Each is stored in the
+    table with its name, which `@function` adds to `tables`."""
     standby: bool = False
     """Keep standby replicas on Kafka: each worker copies the table rows of partitions that other workers own. After a
     rebalance it then reads only the last seconds of changes. Without effect on the embedded bus, which stores the state
@@ -302,13 +308,14 @@ def function(
     reads: type[Event] | Sequence[type[Event]] = (),
     topics: str | Sequence[str] = (),
     name: str | None = None,
-    ordering: Ordering = "partition",
+    ordering: Ordering | None = None,
     concurrency: int = 1,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
     start: Start | StartName | datetime.datetime = EARLIEST,
     tables: TableDeclaration = (),
     shared_tables: TableDeclaration = (),
+    windows: Spec | Sequence[Spec] = (),
     standby: bool = False,
     batch: Batch | None = None,
     filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (Lambda's word for it)
@@ -331,11 +338,12 @@ def function(
 
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
+    - `ordering`: by default "time" for functions with `windows`, and "partition" for others.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
-    - `delivery`: by default "effectively-once" for functions with `tables`, because handling an event twice would
-      corrupt them, and "at-least-once" for others.
+    - `delivery`: by default "effectively-once" for functions with `tables` or `windows`, because handling an event
+      twice would corrupt them, and "at-least-once" for others.
     - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
     - `start`: "earliest", "latest" or a time with a zone.
 
@@ -344,6 +352,7 @@ def function(
     types = _to_types(on)
     if every is not None and ScheduleFired not in types:
         types = (*types, ScheduleFired)
+    specs = _to_specs(windows)
 
     def declare(handler: Callable[P, R]) -> Function[P, R]:
         declared = Function(
@@ -354,21 +363,22 @@ def function(
             replies=_to_types(replies),
             reads=_to_types(reads),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
-            ordering=ordering,
+            ordering=ordering or ("time" if specs else "partition"),
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
             start=parse_start(start),
-            tables=(*_to_names(tables), *_to_names(shared_tables)),
+            tables=(*_to_names(tables), *_to_names(shared_tables), *(spec.name for spec in specs)),
             table_types=_to_table_types(tables) | _to_table_types(shared_tables),
             shared_tables=_to_names(shared_tables),
+            windows=specs,
             standby=standby,
             batch=batch,
             filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
             breaker=breaker,
             on_failure=on_failure,
             cpu_bound=cpu_bound,
-            delivery=delivery or ("effectively-once" if tables or shared_tables else "at-least-once"),
+            delivery=delivery or ("effectively-once" if tables or shared_tables or specs else "at-least-once"),
             dedupe_s=dedupe_s,
             on_decrypt_error=on_decrypt_error,
             tombstones=tombstones,
@@ -395,6 +405,20 @@ def _to_table_types(tables: TableDeclaration) -> dict[str, Any]:
     if not isinstance(tables, Mapping):
         return {}
     return {name: value_type for name, value_type in tables.items() if value_type is not Any}
+
+
+def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
+    specs = tuple(windows) if isinstance(windows, list | tuple) else (windows,)
+    if not specs:
+        return ()
+    from sixfold.state.windows import Spec  # slow, and most programs have no windows
+
+    for spec in specs:
+        if not isinstance(spec, Spec):
+            raise FunctionDefinitionError(
+                f"windows= contains {spec!r}, expected Tumbling(…), Hopping(…), Sliding(…) or Session(…)"
+            )
+    return cast("tuple[Spec, ...]", specs)
 
 
 def parse_start(start: Start | StartName | datetime.datetime) -> Start:
@@ -454,12 +478,25 @@ _RULES = (
         'retried through a topic; or set ordering="none"',
     ),
     _Rule(
+        lambda f: bool(f.windows) and f.ordering != "time",
+        'windows need ordering="time", found {f.ordering!r}; remove ordering=',
+    ),
+    _Rule(
+        lambda f: any(f.tables.count(spec.name) != 1 for spec in f.windows),
+        "each window needs a table of its own, found the tables {f.tables}; give the windows different names, and do "
+        "not list them in tables=",
+    ),
+    _Rule(
+        lambda f: any(spec.has_result for spec in f.windows) and not f.emits,
+        "a window has result=, but emits= is empty; add the type of the result to emits=",
+    ),
+    _Rule(
         lambda f: bool(f.tables) and f.retry.mode == "topic",
         'tables need Retry(mode="in_place"), because records from a retry topic arrive out of order',
     ),
     _Rule(
-        lambda f: bool(f.tables) and f.ordering != "partition",
-        'tables need ordering="partition", found {f.ordering!r}; a table has one writer per partition',
+        lambda f: bool(f.tables) and f.ordering not in ("partition", "time"),
+        'tables need ordering="partition" or "time", found {f.ordering!r}; a table has one writer per partition',
     ),
     _Rule(
         lambda f: f.standby and not f.tables and f.delivery != "effectively-once",

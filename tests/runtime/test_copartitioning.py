@@ -51,7 +51,7 @@ async def note(event: Any, ctx: Context) -> None: ...
 
 KEYED: dict[str, Callable[..., AnyFunction]] = {
     "join": lambda **more: function(tables="rows", **more)(join),
-    "window": lambda **more: function(tables="windows", **more)(count),
+    "window": lambda **more: function(windows=WINDOW, **more)(count),
     "named timer": lambda **more: function(emits=Bill, **more)(remind),
     "deduplication": lambda **more: function(delivery="effectively-once", **more)(note),
     "batch": lambda **more: batched(function(tables="rows", **more)(join)),

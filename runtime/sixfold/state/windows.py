@@ -1,46 +1,78 @@
 """Tumbling, hopping, sliding and session windows over event time, stored in a function's table.
 
-A window spec names its table and how values are aggregated. A handler adds a value and gets the windows that this
-closed::
+A spec names the table, how values are aggregated, and the event that a closed window becomes::
 
-    TOTALS = Tumbling(name="totals", size_s=60, grace_s=5, initial=0, add=lambda total, cents: total + cents)
+    MINUTES = Tumbling(name="minutes", size_s=60, grace_s=5, initial=0, add=operator.add, result=to_shop_total)
 
-    @function(on=Sale, emits=[ShopTotal], tables=["totals"])
+    @function(on=Sale, windows=MINUTES, emits=ShopTotal)
     async def total(sale: Sale, ctx: Context) -> None:
-        for closed in (await ctx.window(TOTALS).add(sale.shop, sale.at_ms, sale.cents)).closed:
-            ctx.emit(ShopTotal(shop=closed.key, start_ms=closed.start_ms, cents=closed.value))
+        await ctx.window(MINUTES).add(sale.shop, sale.at_ms, sale.cents)
 
-Only event times count, not the clock. Each partition has a stream time: its latest event time minus `grace_s`. A window
-closes once, when the stream time reaches its end. An event for a closed window is `late` and ignored. So the result
-depends only on the order of events in the partition, and a replay gives the same result. Model: Akidau et al., "The
-Dataflow Model" (VLDB 2015); names as in Kafka Streams.
+Two times are involved: an event's own time `at_ms`, and its origin, which the worker passes as `now_ms`. The *lead* of
+a partition is the greatest `min(0, at_ms - now_ms)` so far, and the time of its windows is `now_ms + lead`. So this
+time follows the latest `at_ms`, continues with the clock, and never passes the clock. A window closes when the time
+reaches its end plus `grace_s`. A new lead applies from the next millisecond, so the events of one millisecond never
+make each other late. Nothing here reads a clock, so a replay gives the same windows.
+
+Handlers use `Window`. The worker uses `open_table`, `find_next_due_ms` and `close_due`. Other readers use `list_open`.
+The table has these rows:
+
+    progress                the times of the partition; see `_Progress`
+    window/KEY/START/END    the aggregate of an open window
+    sessions/KEY            the spans of a key's sessions
+    values/KEY              the values in a key's sliding windows
+    due/END/ROW             an index of the rows above, by the time at which they end
+
+The names are those of Kafka Streams. Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
 """
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import datetime
 import functools
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
+
+import msgspec
 
 from sixfold import errors
+from sixfold.state.codec import RowTypeError, RowValueError, get_codec
+from sixfold.state.table import Table, TableReader, check_row_key
+from sixfold_events import Event
 
 WINDOWS_PER_EVENT_MAX = 1_000
 """Maximum number of hopping windows per event. Each is a row to write."""
-CLOSED_PER_EVENT_MAX = 10_000
-"""Maximum number of windows that one event closes, because its results must fit in one commit. The next events close
-the rest."""
+_DURATION_MAX_S = 100 * 366 * 86400
+_AT_MAX_MS = 253_402_300_799_999
+"""The end of the year 9999. Today's time in microseconds is greater."""
+_UNIX_SECONDS = range(10**9, 10**10)
+"""The years 2001 to 2286 in seconds. As milliseconds, these are some weeks of 1970."""
+_FIRST_PAGE_ROWS = 4
+
 _PROGRESS = "progress"
-_MS = 1000
+_WINDOW = "window/"
+_SESSIONS = "sessions/"
+_VALUES = "values/"
+_DUE = "due/"
 
 
 class WindowError(errors.SixfoldError, ValueError):
-    """The declaration of a window or the time of an event is invalid."""
+    """The declaration of a window is invalid."""
 
 
-class Closed(NamedTuple):
-    """A closed window. Times are Unix milliseconds; `end_ms` is exclusive."""
+class InvalidTimeError(errors.PermanentError):
+    """The time that a handler passed to `Window.add` is not in Unix milliseconds."""
+
+
+class LateEventError(errors.PermanentError):
+    """A window of the event is already closed. The value was added to no window."""
+
+
+class ClosedWindow(NamedTuple):
+    """A window with its final aggregate. Times are Unix milliseconds; `end_ms` is exclusive."""
 
     key: str
     start_ms: int
@@ -48,44 +80,67 @@ class Closed(NamedTuple):
     value: Any
 
 
-class Added(NamedTuple):
-    """Result of adding a value to time windows: which windows this closed, and whether the value came too late."""
+class OpenWindow(NamedTuple):
+    """A window with its aggregate so far. Times are Unix milliseconds; `end_ms` is exclusive."""
 
-    closed: list[Closed]
-    """Windows closed by this value, for any key of the partition, sorted by end."""
-    late: bool = False
-    """Whether a window of the value was already closed. The value was not added to it."""
-    value: Any = None
-    """For `Sliding`: the aggregate of the window that ends with this event."""
+    key: str
+    start_ms: int
+    end_ms: int
+    value: Any
 
 
-class Rows(Protocol):
-    """The key-value table in which time windows are stored. Implemented by `sixfold.state.table.Table`."""
+def _omit_result(window: ClosedWindow) -> None:
+    """The default of `result=`: a closed window becomes no event."""
 
-    async def get(self, key: str, default: Any) -> Any: ...
 
-    def put(self, key: str, value: Any) -> None: ...
-
-    def delete(self, key: str) -> None: ...
-
-    async def scan(self) -> list[tuple[str, Any]]: ...
+def _to_ms(seconds: float) -> int:
+    return round(seconds * 1000)
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Spec:
     name: str
-    """Table that stores the windows. The function must list it in `tables=`."""
+    """Name of the table that stores the windows."""
     add: Callable[[Any, Any], Any]
-    """Aggregation function: (aggregate, value) → new aggregate. It is stored as MessagePack and read back as plain
-    types: numbers, text, bytes, lists and dicts."""
+    """Aggregation function: (aggregate, value) → new aggregate."""
     initial: Any = None
     """Initial aggregate. Each window gets its own copy."""
+    value_type: Any = None
+    """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
     grace_s: float = 0.0
-    """How late events may arrive, relative to the latest event of the partition."""
+    """How long a window stays open after its end, for events that arrive out of order."""
+    result: Callable[[ClosedWindow], Event | None] = _omit_result
+    """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
+
+    def __post_init__(self) -> None:
+        self._check_duration("grace_s", self.grace_s, minimum_s=0)
+        for option in ("add", "result"):
+            if not callable(getattr(self, option)):
+                raise WindowError(f"{self.name}: {option}={getattr(self, option)!r}, expected a function")
+        try:
+            get_codec(self.aggregate_type)
+        except RowTypeError as error:
+            raise WindowError(f"{self.name}: value_type: {error}") from error
 
     @property
     def grace_ms(self) -> int:
-        return round(self.grace_s * _MS)
+        return _to_ms(self.grace_s)
+
+    @property
+    def has_result(self) -> bool:
+        """Whether closed windows can become events."""
+        return self.result is not _omit_result
+
+    @property
+    def aggregate_type(self) -> Any:
+        """The type as which aggregates are stored and read."""
+        if self.value_type is not None:
+            return self.value_type
+        return Any if self.initial is None else type(self.initial)
+
+    def _check_duration(self, option: str, seconds: float, *, minimum_s: float = 0.001) -> None:
+        if not (isinstance(seconds, int | float) and minimum_s <= seconds <= _DURATION_MAX_S):
+            raise WindowError(f"{self.name}: {option}={seconds!r}, expected seconds, from {minimum_s:g} to 100 years")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,29 +150,29 @@ class Tumbling(_Spec):
     size_s: float
 
     def __post_init__(self) -> None:
-        _check(self.name, size_s=self.size_s)
+        super().__post_init__()
+        self._check_duration("size_s", self.size_s)
 
-    def compute_starts(self, at_ms: int) -> list[int]:
+    def compute_starts(self, at_ms: int) -> range:
         """Start times of the windows that contain `at_ms`."""
-        return [at_ms - at_ms % self.size_ms]
-
-    @property
-    def size_ms(self) -> int:
-        return round(self.size_s * _MS)
+        start_ms = at_ms - at_ms % _to_ms(self.size_s)
+        return range(start_ms, start_ms + 1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hopping(_Spec):
     """Overlapping windows of fixed size that start every `step_s`.
 
-    Each event belongs to size / step windows.
+    Each event belongs to size / step windows, and counts in all or none of them: it is late when the first has closed.
     """
 
     size_s: float
     step_s: float
 
     def __post_init__(self) -> None:
-        _check(self.name, size_s=self.size_s, step_s=self.step_s)
+        super().__post_init__()
+        self._check_duration("size_s", self.size_s)
+        self._check_duration("step_s", self.step_s)
         if self.step_s > self.size_s:
             raise WindowError(
                 f"{self.name}: step_s={self.step_s:g} leaves gaps between windows of {self.size_s:g} s; use a "
@@ -129,188 +184,425 @@ class Hopping(_Spec):
                 f"{WINDOWS_PER_EVENT_MAX} or fewer; use a longer step_s"
             )
 
-    def compute_starts(self, at_ms: int) -> list[int]:
+    def compute_starts(self, at_ms: int) -> range:
         """Start times of the windows that contain `at_ms`, in ascending order."""
-        last, step = at_ms - at_ms % self.step_ms, self.step_ms
-        return list(range(last - (self.size_ms - 1 - at_ms % step) // step * step, last + 1, step))
-
-    @property
-    def size_ms(self) -> int:
-        return round(self.size_s * _MS)
-
-    @property
-    def step_ms(self) -> int:
-        return round(self.step_s * _MS)
+        step_ms = _to_ms(self.step_s)
+        ended_steps = (at_ms - _to_ms(self.size_s)) // step_ms
+        return range((ended_steps + 1) * step_ms, at_ms + 1, step_ms)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sliding(_Spec):
     """Sliding windows: each event at time t has its own window, from t - `size_s` (exclusive) to t.
 
-    `Window.add` returns the aggregate of this window in `Added.value`. Windows are never reported as closed.
-
-    An event that arrives out of order, but in time, also counts in the windows of later events that contain it.
+    `Window.add` returns the aggregate of this window, over the events that have arrived. There is no `result`. An event
+    is late if it is older than `size_s` plus `grace_s`, because the last window that contains it has then closed.
     """
 
     size_s: float
+    input_type: Any = None
+    """Type of the values, which are stored in place of the aggregate. By default, the type of the aggregate."""
 
     def __post_init__(self) -> None:
-        _check(self.name, size_s=self.size_s)
+        super().__post_init__()
+        self._check_duration("size_s", self.size_s)
+        if self.has_result:
+            raise WindowError(f"{self.name}: sliding windows have no result=; emit what `add` returns in the handler")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Session(_Spec):
     """Session windows: the events of a key are in one session while they are less than `gap_s` seconds apart.
 
-    A session ends `gap_s` seconds after its last event.
+    A session ends `gap_s` seconds after its last event. An event is late if it is before the end of a closed session of
+    its key, or if it is in no open session and a session of only this event would have closed.
     """
 
     gap_s: float
     merge: Callable[[Any, Any], Any]
-    """(aggregate of the earlier session, of the later one) → joint aggregate, if a late event connects two sessions."""
+    """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""
 
     def __post_init__(self) -> None:
-        _check(self.name, gap_s=self.gap_s)
+        super().__post_init__()
+        self._check_duration("gap_s", self.gap_s)
 
 
 Spec = Tumbling | Hopping | Sliding | Session
 
 
-class Window:
-    """Lets a handler add values to declared time windows. They are stored in the partition of the handled record."""
+class _Progress(msgspec.Struct, array_like=True):
+    """The times of a partition's windows, in Unix milliseconds."""
 
-    def __init__(self, spec: Spec, rows: Rows, on_late: Callable[[], None] = lambda: None) -> None:
-        """Creates access to the windows of `spec`, stored in `rows`. `on_late` is called if a value comes too late."""
+    now_ms: int = -1
+    """The latest origin at which a value was added or a window was closed."""
+    lead_ms: int | None = None
+    """The lead that applies at `now_ms`; None in the millisecond of the first event."""
+    next_lead_ms: int | None = None
+    """The lead that applies after `now_ms`."""
+    lead_changed_ms: int = -1
+    """The origin at which `next_lead_ms` last changed."""
+    closed_ms: int = -1
+    """Windows that end at or before this event time are closed. It never decreases, even if `grace_s` is raised."""
+    first_end_ms: int | None = None
+    """No row of the index ends before this event time; None if the index is empty."""
+
+    def advance(self, now_ms: int, grace_ms: int) -> None:
+        """Moves to the origin `now_ms`. An earlier origin, which a straggler has, changes nothing."""
+        if now_ms > self.now_ms:
+            self.now_ms = now_ms
+            self.lead_ms = self.next_lead_ms
+        if self.lead_ms is not None:
+            self.closed_ms = max(self.closed_ms, self.now_ms + self.lead_ms - grace_ms)
+
+    def observe(self, at_ms: int) -> None:
+        """Raises the lead to that of an event with the time `at_ms`."""
+        lead_ms = min(0, at_ms - self.now_ms)
+        if self.next_lead_ms is None or lead_ms > self.next_lead_ms:
+            self.next_lead_ms = lead_ms
+            self.lead_changed_ms = self.now_ms
+
+    def include_end(self, end_ms: int) -> None:
+        """Notes that a row of the index ends at `end_ms`."""
+        if self.first_end_ms is None or end_ms < self.first_end_ms:
+            self.first_end_ms = end_ms
+
+
+class _Span(NamedTuple):
+    start_ms: int
+    end_ms: int
+
+
+class _Sessions(msgspec.Struct, array_like=True):
+    """The sessions of a key."""
+
+    open_spans: list[_Span] = []
+    closed_end_ms: int = 0
+    """The end of the last closed session. It is stored until every earlier event is late in any case."""
+
+
+class _TimedValue(NamedTuple):
+    at_ms: int
+    value: Any
+
+
+class _Rows:
+    """Reads and writes the rows of a window's table, each with its type."""
+
+    def __init__(self, spec: Spec, table: Table[Any]) -> None:
         self._spec = spec
-        self._rows = rows
-        self._on_late = on_late
+        self._table = table
 
-    async def add(self, key: str, at_ms: int, value: Any) -> Added:
-        """Adds `value` to the time windows of `key`. `at_ms` is the time of the value's event. Raises WindowError."""
-        if at_ms < 0:
-            raise WindowError(
-                f"{self._spec.name}: the event has the time {at_ms}, expected Unix milliseconds, not negative"
-            )
-        latest, next_end = await self._rows.get(_PROGRESS, (0, None))
-        before, latest = latest - self._spec.grace_ms, max(latest, at_ms)
-        if isinstance(self._spec, Sliding):
-            outcome, next_end = await self._slide(self._spec, key, at_ms, value, before, next_end)
-        elif isinstance(self._spec, Session):
-            outcome, next_end = await self._join(self._spec, key, at_ms, value, before, next_end)
-        else:
-            outcome, next_end = await self._fold(self._spec, key, at_ms, value, before, next_end)
-        if outcome.late:
-            self._on_late()
-        now = latest - self._spec.grace_ms
-        if next_end is not None and next_end <= now:
-            closed, next_end = await self._close(now)
-            outcome.closed.extend(closed)
-        self._rows.put(_PROGRESS, [latest, next_end])
-        return outcome
+    def _open(self, row_type: Any) -> Table[Any]:
+        return self._table.reopen(row_type, event_key=None)
 
-    async def _fold(
-        self, spec: Tumbling | Hopping, key: str, at_ms: int, value: Any, before: int, next_end: int | None
-    ) -> tuple[Added, int | None]:
-        late = False
-        for start in spec.compute_starts(at_ms):
-            end = start + spec.size_ms
-            if end <= before:
-                late = True
-                continue
-            row = _format_row_key(end, start, key)
-            aggregate = await self._rows.get(row, spec.initial)
-            self._rows.put(row, spec.add(copy.deepcopy(aggregate) if aggregate is spec.initial else aggregate, value))
-            next_end = end if next_end is None else min(end, next_end)
-        return Added([], late), next_end
+    def delete(self, row: str) -> None:
+        self._open(Any).delete(row)
 
-    async def _join(
-        self, spec: Session, key: str, at_ms: int, value: Any, before: int, next_end: int | None
-    ) -> tuple[Added, int | None]:
-        gap = round(spec.gap_s * _MS)
-        if at_ms + gap <= before:
-            return Added([], late=True), next_end
-        index = f"sessions/{key}"
-        first, last, other_sessions, joined = at_ms, at_ms, [], []
-        for start, end in await self._rows.get(index, []):  # first and last event time of each session, sorted
-            if at_ms - gap < end and start < at_ms + gap:
-                row = _format_row_key(end + gap, start, key)
-                joined.append(await self._rows.get(row, None))
-                self._rows.delete(row)
-                first, last = min(first, start), max(last, end)
-            else:
-                other_sessions.append([start, end])
-        aggregate = spec.add(functools.reduce(spec.merge, joined) if joined else copy.deepcopy(spec.initial), value)
-        self._rows.put(_format_row_key(last + gap, first, key), aggregate)
-        self._rows.put(index, sorted([*other_sessions, [first, last]]))
-        end_ms = last + gap
-        return Added([]), end_ms if next_end is None else min(next_end, end_ms)
+    async def get_progress(self) -> _Progress:
+        progress: _Progress = await self._open(_Progress).get(_PROGRESS, _Progress())
+        return progress
 
-    async def _slide(
-        self, spec: Sliding, key: str, at_ms: int, value: Any, before: int, next_end: int | None
-    ) -> tuple[Added, int | None]:
-        if at_ms < before:
-            return Added([], late=True), next_end
-        size, row = round(spec.size_s * _MS), f"values/{key}"
-        old: list[list[Any]] = await self._rows.get(row, [])
-        oldest = max(before, at_ms - spec.grace_ms) - size  # events that are still accepted do not reach back further
-        values = sorted(
-            [*(timed_value for timed_value in old if timed_value[0] > oldest), [at_ms, value]],
-            key=lambda timed_value: timed_value[0],
-        )
-        self._rows.put(row, values)
-        # The end of a row is when its last value leaves all windows, so closing it deletes the values, too.
-        if old:
-            self._rows.delete(_format_row_key(old[-1][0] + size, 0, key))
-        end = values[-1][0] + size
-        self._rows.put(_format_row_key(end, 0, key), None)
-        aggregate = copy.deepcopy(spec.initial)
-        for value_ms, window_value in values:
-            if at_ms - size < value_ms <= at_ms:
-                aggregate = spec.add(aggregate, window_value)
-        return Added([], value=aggregate), end if next_end is None else min(next_end, end)
+    def put_progress(self, progress: _Progress) -> None:
+        self._open(_Progress).put(_PROGRESS, progress)
 
-    async def _close(self, now: int) -> tuple[list[Closed], int | None]:
-        """Deletes the windows that have ended by `now`, at most `CLOSED_PER_EVENT_MAX`.
+    def get_written_progress(self) -> bytes | None:
+        """Returns the progress row as this handler last wrote it, without waiting."""
+        return self._table.writes().get(_PROGRESS.encode())
 
-        Returns them, and the earliest end of the remaining ones.
+    async def get_aggregate(self, row: str) -> Any:
+        """Returns the aggregate in `row`, or `msgspec.UNSET`. An aggregate can be None."""
+        return await self._open(self._spec.aggregate_type).get(row, msgspec.UNSET)
+
+    def put_aggregate(self, row: str, aggregate: Any) -> None:
+        try:
+            self._open(self._spec.aggregate_type).put(row, aggregate)
+        except RowValueError as error:
+            raise RowValueError(f"{error}. A window declares the type of its aggregate with value_type=") from error
+
+    async def scan_aggregates(self, prefix: str) -> list[tuple[str, Any]]:
+        return await self._open(self._spec.aggregate_type).scan(prefix)
+
+    async def get_sessions(self, key: str) -> _Sessions:
+        sessions: _Sessions = await self._open(_Sessions).get(_SESSIONS + key, _Sessions())
+        return sessions
+
+    def put_sessions(self, key: str, sessions: _Sessions) -> None:
+        self._open(_Sessions).put(_SESSIONS + key, sessions)
+
+    async def get_values(self, spec: Sliding, key: str) -> list[_TimedValue]:
+        pairs = await self._open(_build_values_type(spec)).get(_VALUES + key, [])
+        return [_TimedValue(*pair) for pair in pairs]
+
+    def put_values(self, spec: Sliding, key: str, values: list[_TimedValue]) -> None:
+        try:
+            self._open(_build_values_type(spec)).put(_VALUES + key, [tuple(timed) for timed in values])
+        except RowValueError as error:
+            raise RowValueError(f"{error}. Sliding declares the type of its values with input_type=") from error
+
+    async def scan_sliding_keys(self, spec: Sliding) -> list[str]:
+        return [row.removeprefix(_VALUES) for row, _ in await self._open(_build_values_type(spec)).scan(_VALUES)]
+
+    def put_due(self, row: str, end_ms: int, progress: _Progress) -> None:
+        """Adds `row` to the index, so that `close_due` visits it after `end_ms`."""
+        self._open(Any).put(_format_due_row(row, end_ms), None)
+        progress.include_end(end_ms)
+
+    def delete_due(self, row: str, end_ms: int) -> None:
+        self.delete(_format_due_row(row, end_ms))
+
+    async def iterate_due(self) -> AsyncGenerator[tuple[int, str], None]:
+        """Yields the end and the row of each entry of the index. Pages grow, because often only one entry is due."""
+        after, page_rows = None, _FIRST_PAGE_ROWS
+        while True:
+            page = await self._open(Any).scan(_DUE, after=after, limit=page_rows)
+            for due_row, _ in page:
+                end, _, row = due_row.removeprefix(_DUE).partition("/")
+                yield int(end), row
+                after = due_row
+            if len(page) < page_rows:
+                return
+            page_rows *= 4
+
+
+def _build_values_type(spec: Sliding) -> Any:
+    input_type = spec.aggregate_type if spec.input_type is None else spec.input_type
+    return list[tuple[int, input_type]]  # type: ignore[valid-type]
+
+
+def _format_window_row(key: str, span: _Span) -> str:
+    return f"{_WINDOW}{key}/{span.start_ms}/{span.end_ms}"
+
+
+def _parse_window_row(row: str) -> tuple[str, _Span]:
+    key, start, end = row.removeprefix(_WINDOW).rsplit("/", 2)
+    return key, _Span(int(start), int(end))
+
+
+def _format_due_row(row: str, end_ms: int) -> str:
+    return f"{_DUE}{end_ms:016d}/{row}"
+
+
+class Window:
+    """The windows of a spec in the partition of the handled record. `ctx.window` returns it."""
+
+    def __init__(self, spec: Spec, table: Table[Any], now_ms: int) -> None:
+        """`now_ms` is the time of the handled record's origin. The table's `event_key` limits the windows' keys."""
+        self._spec = spec
+        self._table = table
+        self._rows = _Rows(spec, table)
+        self._now_ms = now_ms
+
+    async def add(self, key: str, at_ms: int, value: Any) -> Any:
+        """Adds `value` to the windows of `key` that contain the time `at_ms`, and returns the new aggregate.
+
+        For `Hopping`, this is the aggregate of the earliest of these windows. Raises LateEventError if one of them is
+        closed, and InvalidTimeError if `at_ms` is not in Unix milliseconds. `key` follows the rule for row keys.
         """
-        closed: list[Closed] = []
-        closes_left = CLOSED_PER_EVENT_MAX
-        for row, value in await self._rows.scan():
-            if row[0].isdigit():  # sorted by end
-                end, start, key = _parse_row_key(row)
-                if end > now or not closes_left:
-                    return closed, end
-                closes_left -= 1
-                self._rows.delete(row)
-                if isinstance(self._spec, Sliding):
-                    self._rows.delete(f"values/{key}")
-                    continue
-                if isinstance(self._spec, Session):
-                    await self._remove_session(key, end - round(self._spec.gap_s * _MS))
-                closed.append(Closed(key, start, end, value))
-        return closed, None
-
-    async def _remove_session(self, key: str, last: int) -> None:
-        """Removes the session window that has its last event at `last` from the stored sessions of `key`."""
-        index = f"sessions/{key}"
-        sessions = [session for session in await self._rows.get(index, []) if session[1] != last]
-        if sessions:
-            self._rows.put(index, sessions)
+        spec = self._spec
+        self._check_key(key)
+        _check_time(spec, at_ms)
+        written_progress = self._rows.get_written_progress()
+        progress = await self._rows.get_progress()
+        progress.advance(self._now_ms, spec.grace_ms)
+        if isinstance(spec, Sliding):
+            aggregate = await self._add_to_sliding(spec, key, _TimedValue(at_ms, value), progress)
+        elif isinstance(spec, Session):
+            aggregate = await self._add_to_session(spec, key, _TimedValue(at_ms, value), progress)
         else:
-            self._rows.delete(index)
+            aggregate = await self._add_to_fixed(spec, key, _TimedValue(at_ms, value), progress)
+        if self._rows.get_written_progress() is not written_progress:
+            raise errors.DeclarationError(
+                f"window {spec.name!r}: two calls of add ran at the same time; await each call before the next"
+            )
+        progress.observe(at_ms)
+        self._rows.put_progress(progress)
+        return aggregate
+
+    async def get(self, key: str) -> list[OpenWindow]:
+        """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
+        self._check_key(key)
+        return await list_open(self._spec, self._table, key)
+
+    def _check_key(self, key: object) -> None:
+        if not isinstance(key, str):
+            raise RowValueError(f"window {self._spec.name!r}: expected text as a key, found {key!r}; convert it")
+        check_row_key(self._spec.name, key, self._table.event_key)
+
+    async def _add_to_fixed(self, spec: Tumbling | Hopping, key: str, timed: _TimedValue, progress: _Progress) -> Any:
+        size_ms = _to_ms(spec.size_s)
+        aggregates = []
+        for start_ms in spec.compute_starts(timed.at_ms):
+            span = _Span(start_ms, start_ms + size_ms)
+            if span.end_ms <= progress.closed_ms:  # the first window closes first, so nothing was written yet
+                raise _late_event_error(spec, key, timed.at_ms, span.end_ms, progress)
+            row = _format_window_row(key, span)
+            previous = await self._rows.get_aggregate(row)
+            is_new = previous is msgspec.UNSET
+            aggregate = spec.add(copy.deepcopy(spec.initial) if is_new else previous, timed.value)
+            self._rows.put_aggregate(row, aggregate)
+            if is_new:
+                self._rows.put_due(row, span.end_ms, progress)
+            aggregates.append(aggregate)
+        return aggregates[0]
+
+    async def _add_to_session(self, spec: Session, key: str, timed: _TimedValue, progress: _Progress) -> Any:
+        own = _Span(timed.at_ms, timed.at_ms + _to_ms(spec.gap_s))
+        sessions = await self._rows.get_sessions(key)
+        if own.start_ms < sessions.closed_end_ms:
+            raise _late_event_error(spec, key, timed.at_ms, sessions.closed_end_ms, progress)
+        joined = [span for span in sessions.open_spans if span.start_ms < own.end_ms and own.start_ms < span.end_ms]
+        is_in_open_session = any(span.start_ms <= own.start_ms for span in joined)
+        if own.end_ms <= progress.closed_ms and not is_in_open_session:
+            raise _late_event_error(spec, key, timed.at_ms, own.end_ms, progress)
+
+        parts = [await self._rows.get_aggregate(_format_window_row(key, span)) for span in joined]
+        previous = functools.reduce(spec.merge, parts) if parts else copy.deepcopy(spec.initial)
+        aggregate = spec.add(previous, timed.value)
+        spans = [own, *joined]
+        merged = _Span(min(span.start_ms for span in spans), max(span.end_ms for span in spans))
+        row = _format_window_row(key, merged)
+        self._rows.put_aggregate(row, aggregate)
+        if merged not in joined:
+            for span in joined:
+                joined_row = _format_window_row(key, span)
+                self._rows.delete(joined_row)
+                self._rows.delete_due(joined_row, span.end_ms)
+                sessions.open_spans.remove(span)
+            sessions.open_spans = sorted([*sessions.open_spans, merged])
+            self._rows.put_sessions(key, sessions)
+            self._rows.put_due(row, merged.end_ms, progress)
+        return aggregate
+
+    async def _add_to_sliding(self, spec: Sliding, key: str, timed: _TimedValue, progress: _Progress) -> Any:
+        size_ms = _to_ms(spec.size_s)
+        if timed.at_ms + size_ms <= progress.closed_ms:
+            raise _late_event_error(spec, key, timed.at_ms, timed.at_ms + size_ms, progress)
+        retention_ms = 2 * size_ms  # an event may be one size old, and its window reaches back another
+        stored = await self._rows.get_values(spec, key)
+        retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > progress.closed_ms]
+        values = sorted([*retained, timed], key=lambda entry: entry.at_ms)
+        self._rows.put_values(spec, key, values)
+        if stored:
+            self._rows.delete_due(_VALUES + key, stored[-1].at_ms + retention_ms)
+        self._rows.put_due(_VALUES + key, values[-1].at_ms + retention_ms, progress)
+        return _compute_sliding_window(spec, key, values, timed.at_ms).value
 
 
-def _format_row_key(end: int, start: int, key: str) -> str:
-    return f"{end:016d}/{start:016d}/{key}"
+def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], at_ms: int) -> OpenWindow:
+    """Returns the window whose last millisecond is `at_ms`."""
+    end_ms = at_ms + 1
+    start_ms = end_ms - _to_ms(spec.size_s)
+    inside = [timed.value for timed in values if start_ms <= timed.at_ms < end_ms]
+    return OpenWindow(key, start_ms, end_ms, functools.reduce(spec.add, inside, copy.deepcopy(spec.initial)))
 
 
-def _parse_row_key(row: str) -> tuple[int, int, str]:
-    end, start, key = row.split("/", 2)
-    return int(end), int(start), key
+def open_table(spec: Spec, partition: int, reader: TableReader) -> Table[Any]:
+    """Returns the table that stores the windows of `spec` for a partition number."""
+    return Table(spec.name, partition, reader)
 
 
-def _check(name: str, **seconds: float) -> None:
-    for parameter, value in seconds.items():
-        if not value >= 0.001:
-            raise WindowError(f"{name}: {parameter}={value:g}, expected 0.001 or more")
+async def list_open(spec: Spec, table: Table[Any], key: str | None = None) -> list[OpenWindow]:
+    """Returns the open windows of `key`, or of all keys, sorted by key and start.
+
+    For `Sliding`, a key has one: the window of its latest event.
+    """
+    rows = _Rows(spec, table)
+    open_windows = []
+    if isinstance(spec, Sliding):
+        keys = await rows.scan_sliding_keys(spec) if key is None else [key]
+        for window_key in keys:
+            if values := await rows.get_values(spec, window_key):
+                open_windows.append(_compute_sliding_window(spec, window_key, values, values[-1].at_ms))
+        return open_windows
+    for row, aggregate in await rows.scan_aggregates(_WINDOW if key is None else f"{_WINDOW}{key}/"):
+        window_key, span = _parse_window_row(row)
+        if key in (None, window_key):  # the prefix of "a" also matches the key "a/b"
+            open_windows.append(OpenWindow(window_key, *span, aggregate))
+    return sorted(open_windows, key=lambda window: (window.key, window.start_ms))
+
+
+async def find_next_due_ms(spec: Spec, table: Table[Any]) -> int | None:
+    """Returns the origin time at which to call `close_due` next; None if nothing is stored. Reads one row.
+
+    No window is due earlier. That call can return no window, for example if a session was extended.
+    """
+    progress = await _Rows(spec, table).get_progress()
+    if progress.first_end_ms is None or progress.next_lead_ms is None:
+        return None
+    return max(progress.first_end_ms + spec.grace_ms - progress.next_lead_ms, progress.lead_changed_ms + 1)
+
+
+async def close_due(spec: Spec, table: Table[Any], due_ms: int, limit: int) -> list[ClosedWindow]:
+    """Deletes up to `limit` windows that are due at the origin time `due_ms`, and returns them in the order of ends.
+
+    Call it with the result of `find_next_due_ms`, before any event with this or a later origin is handled. It also
+    deletes other rows that have ended, and these count toward `limit`.
+    """
+    rows = _Rows(spec, table)
+    progress = await rows.get_progress()
+    progress.advance(due_ms, spec.grace_ms)
+    progress.first_end_ms = None
+    ended: list[tuple[int, str]] = []
+    async with contextlib.aclosing(rows.iterate_due()) as entries:
+        async for end_ms, row in entries:
+            if end_ms > progress.closed_ms or len(ended) >= limit:
+                progress.include_end(end_ms)
+                break
+            ended.append((end_ms, row))
+
+    closed = []
+    for end_ms, row in ended:
+        rows.delete_due(row, end_ms)
+        if row.startswith(_WINDOW):
+            closed.append(await _close_window(spec, rows, row, progress))
+        elif row.startswith(_SESSIONS):
+            sessions = await rows.get_sessions(row.removeprefix(_SESSIONS))
+            if not sessions.open_spans and sessions.closed_end_ms < end_ms:  # no later session needs the row
+                rows.delete(row)
+        else:
+            rows.delete(row)
+    rows.put_progress(progress)
+    return closed
+
+
+async def _close_window(spec: Spec, rows: _Rows, row: str, progress: _Progress) -> ClosedWindow:
+    key, span = _parse_window_row(row)
+    aggregate = await rows.get_aggregate(row)
+    rows.delete(row)
+    if isinstance(spec, Session):
+        sessions = await rows.get_sessions(key)
+        open_spans = [other for other in sessions.open_spans if other != span]
+        rows.put_sessions(key, _Sessions(open_spans, closed_end_ms=span.end_ms))
+        rows.put_due(_SESSIONS + key, span.end_ms + _to_ms(spec.gap_s), progress)
+    return ClosedWindow(key, *span, aggregate)
+
+
+def _check_time(spec: Spec, at_ms: object) -> None:
+    """Raises InvalidTimeError if `at_ms` is evidently not in Unix milliseconds."""
+    if isinstance(at_ms, datetime.datetime):
+        advice = "pass round(time.timestamp() * 1000)"
+    elif isinstance(at_ms, bool) or not isinstance(at_ms, int):
+        advice = "pass the time of the event as an int"
+    elif at_ms in _UNIX_SECONDS:
+        advice = "this looks like seconds, so multiply it by 1000"
+    elif at_ms > _AT_MAX_MS:
+        advice = "this looks like microseconds or nanoseconds, so divide it"
+    elif at_ms < 0:
+        advice = "windows begin in 1970"
+    else:
+        return
+    raise InvalidTimeError(f"window {spec.name!r}: at_ms is {at_ms!r}, expected Unix milliseconds; {advice}")
+
+
+def _late_event_error(spec: Spec, key: str, at_ms: int, end_ms: int, progress: _Progress) -> LateEventError:
+    return LateEventError(
+        f"window {spec.name!r}: the event of key {key!r} at {_format_time(at_ms)} is late. Its window ended at "
+        f"{_format_time(end_ms)}, and with grace_s={spec.grace_s:g} all windows up to "
+        f"{_format_time(progress.closed_ms)} are closed. Raise grace_s if events arrive this late. To import history, "
+        "publish it in the order of its times with origin=, to empty topics, before the function first starts"
+    )
+
+
+def _format_time(time_ms: int) -> str:
+    time = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC) + datetime.timedelta(milliseconds=time_ms)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

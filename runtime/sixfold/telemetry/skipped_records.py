@@ -16,7 +16,7 @@ METRIC = "sixfold_function_skipped_total"
 
 
 class SkipReason(enum.Enum):
-    """Why a record is not passed to the handler, or does not count in a window."""
+    """Why a record is not passed to the handler."""
 
     DELETED = "deleted"
     """Retention deleted the record before the function read it."""
@@ -32,14 +32,11 @@ class SkipReason(enum.Enum):
     """The event was handled before, within the last `dedupe_s` seconds."""
     FINISHED = "finished"
     """The previous owner of the partition had handled the record, but could not commit it yet."""
-    LATE = "late"
-    """The event was handled, but its window was already closed."""
 
 
 _LEVELS = {
     SkipReason.TOMBSTONE: "warning",
     SkipReason.UNKNOWN_TYPE: "warning",
-    SkipReason.LATE: "warning",
     SkipReason.OTHER_TYPE: "info",
 }
 """Log levels by reason. Skips that the user requested, or that are harmless, are logged only for debugging."""

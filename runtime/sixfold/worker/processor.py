@@ -53,10 +53,9 @@ class Results(NamedTuple):
     outputs: Sequence[NewRecord]
     rows: base.State
     size_bytes: int
-    is_late: bool
 
 
-NO_RESULTS = Results((), {}, 0, is_late=False)
+NO_RESULTS = Results((), {}, 0)
 
 ATTEMPT_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 """The exceptions that fail an attempt, and not the worker."""
@@ -156,7 +155,7 @@ class Processor(abc.ABC):
         if rows:
             await self._outputs.copartitioning.admit(effects.record, rows)
         size_bytes = self._outputs.measure(self._function, outputs, rows)
-        return Results(outputs, rows, size_bytes, effects.is_late)
+        return Results(outputs, rows, size_bytes)
 
     def _succeed(self, record: Record, partition: Partition, results: Results, digest: int | None) -> None:
         """Adds a handled record and its results to the next commit.
@@ -167,8 +166,6 @@ class Processor(abc.ABC):
         if size_bytes:
             partition.add_output(results.outputs, results.rows, size_bytes)
             self._counters.emitted += len(results.outputs)
-            if results.is_late:
-                self._count_skipped(SkipReason.LATE, self._get_original(record))
         if digest is not None and partition.deduplicator is not None:
             partition.deduplicator.add(digest, clocks.now_ms(self._process.clock))
         self._complete(partition, record, size_bytes)

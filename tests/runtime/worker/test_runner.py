@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import operator
 import re
 import uuid
 from collections.abc import AsyncIterator
@@ -26,7 +25,7 @@ from tests.runtime.sample_events import (
 )
 from tests.support.waiting import CLOCK, deliver, eventually, wait_until_equal
 
-from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError, Tumbling, function
+from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
@@ -153,13 +152,10 @@ class Note(Event, topic="shop.orders", key="number"):
     number: int
 
 
-ORDERS = Tumbling(name="orders", size_s=60, initial=0, add=operator.add)
-
-
 async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
-    @function(on=Order, tables=["orders"], filter={"value": {"number": [{"numeric": ["<", 900]}]}})
+    @function(on=Order, delivery="effectively-once", filter={"value": {"number": [{"numeric": ["<", 900]}]}})
     async def take(order: Order, ctx: Context) -> None:
-        await ctx.window(ORDERS).add("all", order.number * 1000, 1)
+        pass
 
     async with Harness(take, topics=ONE, events=[Note, ProcessMetricsReported]) as harness:
         with capture_logs() as logs:
@@ -172,14 +168,13 @@ async def test_skipped_records_are_counted_and_logged_by_reason() -> None:
         await runner.Reporter(harness.process, [harness.worker(take).counters]).report()
         page = metrics.render(metrics.to_samples(await harness.emitted(ProcessMetricsReported)))
         skip_counts = re.findall(r'^sixfold_function_skipped_total\{.*reason="(\w+)".*\} (\d+)$', page, re.MULTILINE)
-        once = dict.fromkeys(("late", "duplicate", "unknown_type", "tombstone"), "1")
+        once = dict.fromkeys(("duplicate", "unknown_type", "tombstone"), "1")
         assert dict(skip_counts) == once | {"filter": "2", "other_type": "250"}
         assert await harness.dead_letters(take) == []
     lines = [(line["reason"], line["log_level"], line["records"]) for line in filter_logs(logs, "skip")]
     assert sorted(lines) == [
         ("duplicate", "debug", 1),
         ("filter", "debug", 1),
-        ("late", "warning", 1),
         ("other_type", "info", 1),
         ("other_type", "info", 10),
         ("other_type", "info", 100),

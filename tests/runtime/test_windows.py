@@ -1,0 +1,299 @@
+"""Each kind of window agrees with a sequential computation, and rejects what it cannot handle."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import operator
+import random
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from tests.runtime.sample_events import Bill, Order, StoredRows
+
+from sixfold import ClosedWindow, Context, Hopping, LateEventError, Session, Sliding, Tumbling, function
+from sixfold.functions import FunctionDefinitionError
+from sixfold.state import windows
+from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window, WindowError
+
+NOW_MS = 1_700_000_000_000
+LATE = "late"
+
+
+class Arrival(NamedTuple):
+    origin_ms: int
+    key: str
+    at_ms: int
+    value: Any
+
+
+class Partition:
+    """Calls the windows as the worker does, and commits after each call."""
+
+    def __init__(self, spec: Spec, limit: int = 100) -> None:
+        self.spec = spec
+        self.limit = limit
+        self.stored = StoredRows()
+        self.closed: list[tuple[int, ClosedWindow]] = []
+        """Each closed window with the origin time at which it was due."""
+
+    async def advance(self, now_ms: int) -> None:
+        while True:
+            table = windows.open_table(self.spec, 0, self.stored)
+            due_ms = await windows.find_next_due_ms(self.spec, table)
+            if due_ms is None or due_ms > now_ms:
+                return
+            closed = await windows.close_due(self.spec, table, due_ms, self.limit)
+            assert len(closed) <= self.limit
+            self.closed += [(due_ms, window) for window in closed]
+            self.stored.rows.update(table.writes())
+
+    async def add(self, origin_ms: int, key: str, at_ms: Any, value: Any) -> Any:
+        await self.advance(origin_ms)
+        table = windows.open_table(self.spec, 0, self.stored)
+        try:
+            return await Window(self.spec, table, origin_ms).add(key, at_ms, value)
+        finally:  # a handler may catch the error
+            self.stored.rows.update(table.writes())
+
+    async def list_open(self, key: str | None = None) -> list[OpenWindow]:
+        return await windows.list_open(self.spec, windows.open_table(self.spec, 0, self.stored), key)
+
+
+class Model:
+    """The rules of the guide, one millisecond at a time. It remembers everything, and computes windows from events."""
+
+    def __init__(self, spec: Spec) -> None:
+        self.spec = spec
+        self.accepted: list[Arrival] = []
+        self.closed: list[tuple[int, ClosedWindow]] = []
+        self.closed_ms = -1
+
+    def tick(self, now_ms: int) -> None:
+        """Starts the millisecond `now_ms`. The time of each event continues with the clock, and never passes it."""
+        times = [min(now_ms, event.at_ms + now_ms - event.origin_ms) for event in self.accepted]
+        if times:
+            self.closed_ms = max(times) - self.spec.grace_ms
+        if not isinstance(self.spec, Sliding):
+            ended = [window for window in self.list_open() if window.end_ms <= self.closed_ms]
+            self.closed += [(now_ms, ClosedWindow(*window)) for window in ended]
+
+    def list_open(self) -> list[OpenWindow]:
+        spans = {(event.key, *span) for event in self.accepted for span in self._find_spans(event)}
+        spans -= {window[:3] for _, window in self.closed}
+        return [OpenWindow(*span, self._sum(*span)) for span in sorted(spans)]
+
+    def add(self, event: Arrival) -> Any:
+        if self._is_late(event):
+            return LATE
+        self.accepted.append(event)
+        return self._sum(event.key, *self._find_spans(event)[0])
+
+    def _is_late(self, event: Arrival) -> bool:
+        start_ms, end_ms = self._find_spans(event)[0]
+        if isinstance(self.spec, Sliding):
+            return event.at_ms + end_ms - start_ms <= self.closed_ms
+        if not isinstance(self.spec, Session):
+            return end_ms <= self.closed_ms
+        if any(window.key == event.key and event.at_ms < window.end_ms for _, window in self.closed):
+            return True
+        sessions = [window for window in self.list_open() if window.key == event.key]
+        is_inside = any(session.start_ms <= event.at_ms < session.end_ms for session in sessions)
+        return not is_inside and event.at_ms + round(self.spec.gap_s * 1000) <= self.closed_ms
+
+    def _find_spans(self, event: Arrival) -> list[tuple[int, int]]:
+        spec, at_ms = self.spec, event.at_ms
+        if isinstance(spec, Session):
+            gap_ms = round(spec.gap_s * 1000)
+            first_ms = last_ms = at_ms
+            times = sorted(other.at_ms for other in self.accepted if other.key == event.key)
+            for time_ms in times:
+                last_ms = time_ms if 0 < time_ms - last_ms < gap_ms else last_ms
+            for time_ms in reversed(times):
+                first_ms = time_ms if 0 < first_ms - time_ms < gap_ms else first_ms
+            return [(first_ms, last_ms + gap_ms)]
+        size_ms = round(spec.size_s * 1000)
+        starts = range(at_ms - size_ms + 1, at_ms + 1)
+        if isinstance(spec, Sliding):
+            return [(starts[0], at_ms + 1)]
+        step_ms = round(spec.step_s * 1000) if isinstance(spec, Hopping) else size_ms
+        return [(start_ms, start_ms + size_ms) for start_ms in starts if start_ms % step_ms == 0]
+
+    def _sum(self, key: str, start_ms: int, end_ms: int) -> Any:
+        return sum(event.value for event in self.accepted if event.key == key and start_ms <= event.at_ms < end_ms)
+
+
+SUM: dict[str, Any] = {"name": "sums", "initial": Decimal(0), "add": operator.add}
+SPECS: dict[str, Spec] = {
+    "tumbling": Tumbling(size_s=0.01, **SUM),
+    "hopping": Hopping(size_s=0.01, step_s=0.004, **SUM),
+    "session": Session(gap_s=0.006, merge=operator.add, **SUM),
+    "sliding": Sliding(size_s=0.006, **SUM),
+}
+each_kind = pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
+
+
+def generate_arrivals(rng: random.Random) -> list[Arrival]:
+    """Live traffic with delays and wrong clocks, or an import that is nearly sorted. No two sets have the same sum."""
+    is_import = rng.random() < 0.5
+    arrivals, origin_ms = [], NOW_MS
+    for index in range(20):
+        origin_ms += rng.choice([0, 0, 1] if is_import else [0, 1, 2, 3, 9])
+        delay_ms = rng.choice([0, 1, 2, 5, 8, 13, 20, -7])
+        at_ms = max(0, index * 3 - delay_ms) if is_import else origin_ms - delay_ms
+        arrivals.append(Arrival(origin_ms, rng.choice(["a", "a", "a/1", ""]), at_ms, Decimal(2**index)))
+    return arrivals
+
+
+@each_kind
+async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
+    for seed in range(60):
+        rng = random.Random(seed)
+        spec = dataclasses.replace(spec, grace_s=rng.choice([0, 0.003, 0.015]))
+        partition, model = Partition(spec, limit=rng.choice([1, 2, 100])), Model(spec)
+        arrivals = generate_arrivals(rng)
+        for now_ms in range(NOW_MS, arrivals[-1].origin_ms + 50):
+            model.tick(now_ms)
+            for event in (event for event in arrivals if event.origin_ms == now_ms):
+                try:
+                    aggregate = await partition.add(*event)
+                except LateEventError:
+                    aggregate = LATE
+                assert aggregate == model.add(event), (seed, event)
+                assert aggregate == LATE or isinstance(aggregate, Decimal)
+                if not isinstance(spec, Sliding):
+                    expected = model.list_open()
+                    assert await partition.list_open() == expected, seed
+                    assert await partition.list_open("a") == [window for window in expected if window.key == "a"]
+        await partition.advance(NOW_MS + 1000)
+        assert sorted(partition.closed) == sorted(model.closed), seed
+        assert [row for row, data in partition.stored.rows.items() if data is not None] == [b"progress"], seed
+
+
+@each_kind
+async def test_stragglers_never_reopen_a_window_and_are_never_lost(spec: Spec) -> None:
+    for seed in range(60):
+        rng = random.Random(seed)
+        partition, accepted = Partition(spec), []
+        for event in generate_arrivals(rng):
+            await partition.advance(event.origin_ms)
+            try:
+                await partition.add(*event._replace(origin_ms=event.origin_ms - rng.choice([0, 0, 5, 30])))
+            except LateEventError:
+                continue
+            accepted.append(event)
+        await partition.advance(NOW_MS + 1000)
+        model = Model(spec)
+        model.accepted = accepted
+        expected = [] if isinstance(spec, Sliding) else model.list_open()
+        assert sorted(OpenWindow(*window) for _, window in partition.closed) == expected, seed
+
+
+@each_kind
+async def test_an_event_from_the_future_makes_no_other_event_late(spec: Spec) -> None:
+    partition = Partition(spec)
+    await partition.add(NOW_MS, "a", 253_402_300_799_999, Decimal(1))
+    assert await partition.add(NOW_MS + 1, "a", NOW_MS + 1, Decimal(2)) == 2
+    assert await partition.add(NOW_MS + 1, "a", NOW_MS + 1, Decimal(2)) == 4
+    await partition.advance(NOW_MS + 1000)
+    assert {window.value for window in await partition.list_open("a")} == {1}
+
+
+async def test_a_longer_grace_period_reopens_no_window() -> None:
+    partition = Partition(Tumbling(size_s=60, **SUM))
+    await partition.add(NOW_MS, "oslo", NOW_MS, Decimal(1))
+    await partition.advance(NOW_MS + 40_000)
+    partition.spec = Tumbling(size_s=60, grace_s=3600, **SUM)
+    message = r"'sums'.* 'oslo' at 2023-11-14T22:13:20.000Z is late.* ended at 2023-11-14T22:14:00.000Z.*grace_s=3600"
+    with pytest.raises(LateEventError, match=message + r".*origin="):
+        await partition.add(NOW_MS + 50_000, "oslo", NOW_MS, Decimal(1))
+
+
+async def test_joined_sessions_are_merged_in_the_order_of_their_times() -> None:
+    partition = Partition(Session(name="w", gap_s=10, initial="", add=operator.add, merge=operator.add))
+    await partition.add(NOW_MS, "a", 15_000, "second ")
+    await partition.add(NOW_MS, "a", 0, "first ")
+    assert await partition.add(NOW_MS, "a", 8000, "joining") == "first second joining"
+
+
+class Basket(msgspec.Struct):
+    prices: list[Decimal] = []
+
+
+def add_price(basket: Basket, price: Decimal) -> Basket:
+    basket.prices.append(price)
+    return basket
+
+
+@each_kind
+async def test_an_aggregate_keeps_its_type_and_is_not_shared(spec: Spec) -> None:
+    options: dict[str, Any] = {"input_type": Decimal} if isinstance(spec, Sliding) else {}
+    partition = Partition(dataclasses.replace(spec, initial=Basket(), add=add_price, **options))
+    for key in "aba":
+        await partition.add(NOW_MS, key, NOW_MS, Decimal("1.10"))
+    assert (await partition.list_open("a"))[0].value == Basket([Decimal("1.10")] * 2)
+    assert partition.spec.initial == Basket()
+
+
+@pytest.mark.parametrize(
+    ("at_ms", "advice"),
+    [
+        (NOW_MS // 1000, "looks like seconds"),
+        (NOW_MS * 1000, "looks like microseconds"),
+        (NOW_MS / 1000, "as an int"),
+        (None, "as an int"),
+        (True, "as an int"),
+        (datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC), "timestamp"),
+        (-1, "1970"),
+    ],
+)
+async def test_a_time_in_another_unit_is_rejected(at_ms: Any, advice: str) -> None:
+    with pytest.raises(InvalidTimeError, match=f"expected Unix milliseconds; .*{advice}"):
+        await Partition(SPECS["tumbling"]).add(NOW_MS, "a", at_ms, Decimal(1))
+
+
+def to_bill(window: ClosedWindow) -> Bill:
+    return Bill(number=int(window.value))
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "message"),
+    [
+        (Tumbling, {"size_s": 0}, "sums: size_s=0, expected seconds, from 0.001"),
+        (Tumbling, {"size_s": float("inf")}, "size_s=inf"),
+        (Tumbling, {"size_s": datetime.timedelta(days=1)}, "expected seconds"),
+        (Tumbling, {"size_s": 1, "grace_s": -1}, "grace_s=-1"),
+        (Hopping, {"size_s": 1, "step_s": 2}, "leaves gaps between windows"),
+        (Hopping, {"size_s": 3600, "step_s": 1}, "would belong to 3600 windows"),
+        (Session, {"gap_s": -1, "merge": operator.add}, "gap_s=-1"),
+        (Sliding, {"size_s": 1, "result": to_bill}, "have no result="),
+    ],
+)
+def test_an_invalid_window_is_rejected(kind: Any, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(WindowError, match=message):
+        kind(**SUM, **options)
+
+
+async def ignore(order: Order, ctx: Context) -> None: ...
+
+
+def test_windows_imply_time_order_a_table_and_deduplication() -> None:
+    declared = function(on=Order, tables="rows", windows=SPECS["session"])(ignore)
+    assert (declared.ordering, declared.tables, declared.delivery) == ("time", ("rows", "sums"), "effectively-once")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"windows": "sums"}, "expected Tumbling"),
+        ({"windows": SPECS["session"], "ordering": "partition"}, 'need ordering="time"'),
+        ({"windows": SPECS["session"], "tables": "sums"}, "a table of its own"),
+        ({"windows": list(SPECS.values())}, "a table of its own"),
+        ({"windows": Tumbling(size_s=1, result=to_bill, **SUM)}, "emits= is empty"),
+    ],
+)
+def test_a_contradictory_declaration_is_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(FunctionDefinitionError, match=message):
+        function(on=Order, **options)(ignore)
