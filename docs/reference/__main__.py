@@ -247,7 +247,7 @@ def metric_names() -> str:
             "The gateway serves these at `/metrics`. See [monitoring](../operations/monitoring.md).",
             table(("metric", "type", "description"), rows),
             "## Skipped records",
-            "`sixfold_function_skipped_total` counts records that did not reach the handler, or a window, by `reason`:",
+            "`sixfold_function_skipped_total` counts records that did not reach the handler, by `reason`:",
             table(("reason", "description"), ((f"`{name}`", text) for name, text in texts.items())),
         )
     )

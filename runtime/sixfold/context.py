@@ -162,6 +162,8 @@ class Context(msgspec.Struct, eq=False):
             raise UndeclaredTableError(
                 f"{function.name} opened table {name!r}, but declares {declared}; add it to tables="
             )
+        if function.windows and any(spec.name == name for spec in function.windows):
+            raise UndeclaredTableError(f"{function.name} opened table {name!r}, which stores windows; use ctx.window")
         declared_type = function.table_types.get(name, value_type)
         if value_type is not Any and value_type != declared_type:
             raise UndeclaredTableError(

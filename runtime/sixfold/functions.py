@@ -482,11 +482,6 @@ _RULES = (
         'windows need ordering="time", found {f.ordering!r}; remove ordering=',
     ),
     _Rule(
-        lambda f: any(f.tables.count(spec.name) != 1 for spec in f.windows),
-        "each window needs a table of its own, found the tables {f.tables}; give the windows different names, and do "
-        "not list them in tables=",
-    ),
-    _Rule(
         lambda f: any(spec.has_result for spec in f.windows) and not f.emits,
         "a window has result=, but emits= is empty; add the type of the result to emits=",
     ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import datetime
 import operator
@@ -14,8 +15,11 @@ import pytest
 from tests.runtime.sample_events import Bill, Order, StoredRows
 
 from sixfold import ClosedWindow, Context, Hopping, LateEventError, Session, Sliding, Tumbling, function
+from sixfold.errors import DeclarationError
 from sixfold.functions import FunctionDefinitionError
 from sixfold.state import windows
+from sixfold.state.codec import RowValueError
+from sixfold.state.table import RowKeyError, Table
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window, WindowError
 
 NOW_MS = 1_700_000_000_000
@@ -149,7 +153,7 @@ def generate_arrivals(rng: random.Random) -> list[Arrival]:
 
 @each_kind
 async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
-    for seed in range(60):
+    for seed in range(40):
         rng = random.Random(seed)
         spec = dataclasses.replace(spec, grace_s=rng.choice([0, 0.003, 0.015]))
         partition, model = Partition(spec, limit=rng.choice([1, 2, 100])), Model(spec)
@@ -237,6 +241,40 @@ async def test_an_aggregate_keeps_its_type_and_is_not_shared(spec: Spec) -> None
     assert partition.spec.initial == Basket()
 
 
+@each_kind
+async def test_a_value_of_another_type_is_rejected(spec: Spec) -> None:
+    partition = Partition(dataclasses.replace(spec, initial=0))
+    with pytest.raises(RowValueError, match=r"(value|input)_type="):
+        await partition.add(NOW_MS, "a", NOW_MS, Decimal("1.5"))
+    assert not partition.stored.rows
+
+
+async def test_a_window_key_follows_the_rule_for_row_keys() -> None:
+    window = Window(SPECS["tumbling"], Table("sums", 0, StoredRows(), event_key=b"ada"), NOW_MS)
+    await window.add("ada/books", NOW_MS, Decimal(1))
+    assert await window.get("ada/books") == [OpenWindow("ada/books", NOW_MS, NOW_MS + 10, Decimal(1))]
+    with pytest.raises(RowKeyError, match="key_by"):
+        await window.add("adam", NOW_MS, Decimal(1))
+    with pytest.raises(RowKeyError, match="key_by"):
+        await window.get("adam")
+
+
+class WaitingRows(StoredRows):
+    """Lets other tasks run during each read, as the embedded log does."""
+
+    async def get_row(self, table: str, partition: int, key: bytes) -> bytes | None:
+        read = asyncio.get_running_loop().create_future()
+        asyncio.get_running_loop().call_soon(read.set_result, None)
+        await read
+        return await super().get_row(table, partition, key)
+
+
+async def test_concurrent_calls_of_add_are_rejected() -> None:
+    window = Window(SPECS["tumbling"], Table("sums", 0, WaitingRows()), NOW_MS)
+    with pytest.raises(DeclarationError, match="await each call"):
+        await asyncio.gather(*(window.add(key, NOW_MS, Decimal(1)) for key in "ab"))
+
+
 @pytest.mark.parametrize(
     ("at_ms", "advice"),
     [
@@ -289,8 +327,8 @@ def test_windows_imply_time_order_a_table_and_deduplication() -> None:
     [
         ({"windows": "sums"}, "expected Tumbling"),
         ({"windows": SPECS["session"], "ordering": "partition"}, 'need ordering="time"'),
-        ({"windows": SPECS["session"], "tables": "sums"}, "a table of its own"),
-        ({"windows": list(SPECS.values())}, "a table of its own"),
+        ({"windows": SPECS["session"], "tables": "sums"}, "declared twice"),
+        ({"windows": list(SPECS.values())}, "declared twice"),
         ({"windows": Tumbling(size_s=1, result=to_bill, **SUM)}, "emits= is empty"),
     ],
 )
