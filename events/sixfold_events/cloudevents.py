@@ -44,6 +44,8 @@ class Attributes(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     type: str
     source: str
     time_ms: int = 0
+    microsecond: int = 0
+    """Microseconds after `time_ms`, 0 to 999. Only written; `get_time_us` reads them."""
     correlation_id: str = ""
     """Id of the first event in the chain of causes. The first event has its own id here."""
     causation_id: str = ""
@@ -112,7 +114,7 @@ def _encode_structured(attributes: Attributes, data: bytes) -> bytes:
             id=attributes.id,
             type=attributes.type,
             source=attributes.source,
-            time=format_rfc3339(attributes.time_ms).decode(),
+            time=_format_time(attributes).decode(),
             correlationid=attributes.correlation_id or attributes.id,
             causationid=attributes.causation_id,
             traceparent=attributes.traceparent,
@@ -151,7 +153,7 @@ def to_headers(attributes: Attributes, event_format: Format = "avro") -> list[He
         ("ce_id", event_id),
         ("ce_type", attributes.type.encode()),
         ("ce_source", attributes.source.encode()),
-        ("ce_time", format_rfc3339(attributes.time_ms)),
+        ("ce_time", _format_time(attributes)),
         ("content-type", CONTENT_TYPES[event_format]),
         ("ce_correlationid", attributes.correlation_id.encode() or event_id),
     ]
@@ -218,7 +220,7 @@ def get_time_us(headers: Iterable[Header], timestamp_ms: int) -> int:
     """
     for name, value in headers:
         if name == "ce_time":
-            if value is not None and value[:_MILLISECOND_CHARS] == _format_millisecond(timestamp_ms):
+            if value and 0 <= timestamp_ms < _TIME_MS_END and value.startswith(_format_millisecond(timestamp_ms)):
                 return timestamp_ms * 1000 + _parse_microsecond(value[_MILLISECOND_CHARS:])
             break
     return timestamp_ms * 1000
@@ -251,16 +253,19 @@ def derive_event_id(function: str, cause: str, index: int) -> str:
     return hashlib.blake2b(f"{function}\0{cause}\0{index}".encode(), digest_size=16).hexdigest()
 
 
-@functools.lru_cache(maxsize=16)  # a busy publisher makes many events in one millisecond
 def format_rfc3339(time_ms: int) -> bytes:
     """Formats `time_ms` as RFC 3339 in UTC with milliseconds, for example 2014-11-12T17:00:00.000Z."""
-    return b"%b.%03dZ" % (_format_second(time_ms // 1000), time_ms % 1000)
+    return _format_millisecond(time_ms) + b"Z"
 
 
-@functools.lru_cache(maxsize=64)
-def _format_millisecond(time_ms: int) -> bytes | None:
-    """Formats `time_ms` as RFC 3339 in UTC, without the zone. Returns None for a time before 1970 or after 9999."""
-    return format_rfc3339(time_ms)[:-1] if 0 <= time_ms < _TIME_MS_END else None
+def _format_time(attributes: Attributes) -> bytes:
+    """Formats an event's time as RFC 3339 in UTC with microseconds."""
+    return b"%b%03dZ" % (_format_millisecond(attributes.time_ms), attributes.microsecond)
+
+
+@functools.lru_cache(maxsize=64)  # a busy publisher makes many events in one millisecond
+def _format_millisecond(time_ms: int) -> bytes:
+    return b"%b.%03d" % (_format_second(time_ms // 1000), time_ms % 1000)
 
 
 @functools.lru_cache(maxsize=1024)

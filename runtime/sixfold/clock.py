@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import time
+import weakref
 from typing import Protocol
 
 from sixfold import errors
@@ -64,6 +65,35 @@ class SystemClock:
 def now_ms(clock: Clock) -> int:
     """Wall-clock time of `clock` in Unix milliseconds, the unit of Kafka's timestamps."""
     return int(clock.now() * 1000)
+
+
+STEP_BACK_US_MAX = 10_000_000
+"""If a clock is set back by more than this, the times of events follow it. Otherwise they would lie in the future."""
+
+
+class _EventTimes:
+    """The last time that `next_time_us` returned for a clock."""
+
+    last_us = 0
+
+
+_system_times = _EventTimes()
+"""Shared by all instances of `SystemClock`, because they read the same clock."""
+_times_by_clock: weakref.WeakKeyDictionary[Clock, _EventTimes] = weakref.WeakKeyDictionary()
+
+
+def next_time_us(clock: Clock) -> int:
+    """Returns the time for a new event, in Unix microseconds. Each result for `clock` is greater than the last.
+
+    A function with several topics finds the order of events by these times. While the clock stands still, each call
+    adds one microsecond, so the result can be ahead of the clock.
+    """
+    times = _system_times if type(clock) is SystemClock else _times_by_clock.setdefault(clock, _EventTimes())
+    time_us = int(clock.now() * 1000 * 1000)  # two steps, so that it is rounded as in `now_ms`
+    if 0 <= times.last_us - time_us < STEP_BACK_US_MAX:
+        time_us = times.last_us + 1
+    times.last_us = time_us
+    return time_us
 
 
 def compute_tick_delay_s(now_s: float, every_s: float) -> float:

@@ -132,10 +132,13 @@ class Effects(msgspec.Struct, eq=False):
         """
         if not self.emitted and self.reply is None:
             return []
-        now_ms = clocks.now_ms(self.process.clock)
-        records = [self._encode(event, index, now_ms, headers) for index, (event, headers) in enumerate(self.emitted)]
+        clock = self.process.clock
+        records = [
+            self._encode(event, index, clocks.next_time_us(clock), headers)
+            for index, (event, headers) in enumerate(self.emitted)
+        ]
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
-            reply = self._encode(self.reply, _REPLY_INDEX, now_ms)
+            reply = self._encode(self.reply, _REPLY_INDEX, clocks.next_time_us(clock))
             key = self.event_id.encode()
             records.append(msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition))
         return records
@@ -157,20 +160,21 @@ class Effects(msgspec.Struct, eq=False):
         timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:
-                record = self._encode(scheduled.event, -1 - index, scheduled.due_ms)
+                record = self._encode(scheduled.event, -1 - index, scheduled.due_ms * 1000)
                 timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms)
         partition = self.record.partition if self.timer_partition is None else self.timer_partition
         return state_timers.to_writes(partition, timers)
 
     def _encode(
-        self, event: Event | Tombstone, index: int, time_ms: int, headers: publisher.Headers | None = None
+        self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
     ) -> NewRecord:
         attributes, process = self.attributes, self.process
         output_attributes = cloudevents.Attributes(
             id=self._derive_id(index),
             type=event.__event__.type,
             source=f"/functions/{self.function.name}",
-            time_ms=time_ms,
+            time_ms=time_us // 1000,
+            microsecond=time_us % 1000,
             correlation_id=attributes.correlation_id or self.event_id,
             causation_id=self.event_id,
             traceparent=attributes.traceparent,

@@ -30,7 +30,8 @@ class RecordEncoder:
     """Encodes many events of the same class, source and topic as records, with little work for each.
 
     The constant headers are encoded once. Only the time and the event id are new for each record. Ids count up from a
-    random number, so do not use one instance in two processes.
+    random number, so do not use one instance in two processes. Times are in milliseconds, so these events have no exact
+    order across topics.
     """
 
     def __init__(
@@ -134,11 +135,13 @@ def create_record(
 
     `event_id` is 128 random bits by default. The function `to_record` explains the other arguments.
     """
+    time_ms, microsecond = divmod(clocks.next_time_us(clock), 1000)
     attributes = cloudevents.Attributes(
         id=event_id or _new_id(),
         type=event.__event__.type,
         source=source,
-        time_ms=clocks.now_ms(clock),
+        time_ms=time_ms,
+        microsecond=microsecond,
         correlation_id=correlation_id,
     )
     return to_record(event, attributes, topic=topic, partition=partition, schema_prefix=schema_prefix, headers=headers)

@@ -239,7 +239,7 @@ def test_headers_follow_the_cloudevents_binding_for_kafka() -> None:
         "ce_id": b"1",
         "ce_type": b"flat",
         "ce_source": b"/x",
-        "ce_time": b"2014-11-12T17:00:00.123Z",
+        "ce_time": b"2014-11-12T17:00:00.123000Z",
         "content-type": b"application/avro",
         "ce_correlationid": b"1",
         "ce_causationid": b"0",

@@ -294,8 +294,9 @@ class _Encoder:
 
     def encode(self, event: Event | Tombstone) -> bus.NewRecord:
         """Encodes an event as a record with a new id."""
+        time_ms, microsecond = divmod(clocks.next_time_us(self._clock), 1000)
         attributes = cloudevents.Attributes(
-            id=uuid.uuid4().hex, type=self._cls.__event__.type, source=SOURCE, time_ms=clocks.now_ms(self._clock)
+            id=uuid.uuid4().hex, type=self._cls.__event__.type, source=SOURCE, time_ms=time_ms, microsecond=microsecond
         )
         return publisher.encode(event, attributes, self._spec, self._schema_prefix, self._headers)
 

@@ -138,11 +138,13 @@ def parse_attributes(cloud_event: Mapping[str, Any], clock: clocks.Clock) -> clo
             raise EventDataError("required CloudEvents attribute, a non-empty string", field=name)
     if cloud_event["specversion"] != "1.0":
         raise EventDataError(f"expected 1.0, found {cloud_event['specversion']!r}", field="specversion")
+    time_ms, microsecond = divmod(_parse_time_us(cloud_event.get("time"), clock), 1000)
     return cloudevents.Attributes(
         id=cloud_event["id"],
         type=cloud_event["type"],
         source=cloud_event["source"],
-        time_ms=_parse_time_ms(cloud_event.get("time"), clock),
+        time_ms=time_ms,
+        microsecond=microsecond,
         correlation_id=_get_string(cloud_event, "correlationid"),
         causation_id=_get_string(cloud_event, "causationid"),
         traceparent=_get_string(cloud_event, "traceparent"),
@@ -218,14 +220,15 @@ def _get_string(cloud_event: Mapping[str, Any], name: str) -> str:
     return value
 
 
-def _parse_time_ms(value: Any, clock: clocks.Clock) -> int:
+def _parse_time_us(value: Any, clock: clocks.Clock) -> int:
     if value is None:
-        return clocks.now_ms(clock)
+        return clocks.next_time_us(clock)
     try:
         moment = datetime.datetime.fromisoformat(value)
         if moment.tzinfo is None:
             raise ValueError("no offset from UTC")
-        return int(moment.timestamp() * 1000)
+        since_epoch = moment - datetime.datetime.fromtimestamp(0, datetime.UTC)
+        return since_epoch // datetime.timedelta(microseconds=1)
     except (TypeError, ValueError, OverflowError) as error:
         raise EventDataError(
             f"expected a time in RFC 3339 format, for example 2014-11-12T17:00:00Z: {error}", field="time"

@@ -326,12 +326,13 @@ class BatchProcessor(Processor):
         """Returns a value that is equal for all records of a batch that must be handled in order with `record`.
 
         Depending on the function's ordering, this is the partition, the partition and key, or only the record's
-        `index`. With tables, it is the state that all partitions with the same number share.
+        `index`. With tables or merged topics, all partitions with the same number count as one.
         """
+        source = partition.state if self._function.tables or partition.is_merged else partition
         if self._function.ordering == "partition":
-            return partition.state if self._function.tables else partition
+            return source
         if self._function.ordering == "key" and record.key is not None:
-            return partition, record.key
+            return source, record.key
         return index
 
     def _fail_batch(

@@ -5,6 +5,9 @@ the partitions with the largest backlog are paused, so that the others continue.
 records follow its first unfinished one; the log then names that record. While no records arrive, each fetch waits
 longer than the last one, so that an idle function costs almost nothing.
 
+Records that wait for those of another topic (`merge.py`) count as backlog of their own partition only. At the limit, that
+partition is paused immediately, because only a fetch of the other topic can help.
+
 If there is more to read than one fetch returns, the functions of a process take turns. A function starts to handle its
 records before the next one fetches, while they are still in the CPU cache. Measured: fetching for fifty functions first
 and handling later costs 50 % more per event.
@@ -13,7 +16,7 @@ and handling later costs 50 % more per event.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import structlog
 
@@ -103,6 +106,8 @@ class Fetcher:
         """Number of fetches that returned, successful or not. It stops growing if a fetch hangs."""
         self.is_bus_unavailable = False
         """Whether the last fetch failed because the bus is unavailable."""
+        self.has_open_transaction = False
+        """Whether records could not be read at the last check, because a transaction was still open."""
         self._function = function
         self._consumer = consumer
         self._clock = clock
@@ -113,6 +118,8 @@ class Fetcher:
         self._polled_s = float("-inf")
         self._progress = asyncio.Event()
         self._paused: set[Partition] = set()
+        self._paused_ahead: set[Partition] = set()
+        """The paused partitions that are resumed as soon as they no longer wait for another topic."""
         self._empty_fetches = 0
         """Number of fetches in a row that returned nothing while no record was about to arrive."""
         self._logged_s: dict[Partition, float] = {}
@@ -176,7 +183,7 @@ class Fetcher:
         now_s, waiting = self._clock.monotonic(), False
         if not fetched or now_s - self._polled_s >= POLL_INTERVAL_S:
             self._polled_s = now_s
-            waiting = self._update_positions(assignment, now_s)
+            waiting = self.has_open_transaction = self._update_positions(assignment, now_s)
         self._empty_fetches = 0 if fetched or waiting or not assignment else self._empty_fetches + 1
         return count >= limit
 
@@ -218,36 +225,49 @@ class Fetcher:
     async def _wait_for_capacity(self) -> None:
         deadline = asyncio.get_running_loop().time() + CAPACITY_WAIT_S
         while not self._has_capacity():
+            if paused := self._pause(partition for partition in self.partitions.values() if partition.is_ahead):
+                self._paused_ahead.update(paused)
+                continue
             self._progress.clear()
             try:
                 await asyncio.wait_for(self._progress.wait(), deadline - asyncio.get_running_loop().time())
             except TimeoutError:
-                self._pause()
+                self._pause(self.partitions.values())
                 return
 
-    def _pause(self) -> None:
-        """Pauses fetching from partitions that use more than their share of the limit for unfinished records.
+    def _pause(self, partitions: Iterable[Partition]) -> list[Partition]:
+        """Pauses those `partitions` that use more than their share of the limit for unfinished records. Returns them.
 
-        If the worker has reached that limit, pauses at least one partition.
+        If the worker has reached that limit, at least one of its partitions uses more than its share.
         """
         share = 1 / (len(self.partitions) + 1)
         assignment = self._consumer.assignment()
-        for tp, partition in self.partitions.items():
+        paused = []
+        for partition in partitions:
+            tp = partition.tp
             if tp in assignment and not partition.paused and self._compute_backlog_fraction(partition) > share:
                 partition.paused = True
-                self._paused.add(partition)
+                paused.append(partition)
                 self._consumer.pause([tp])
+        self._paused.update(paused)
+        return paused
 
     def _resume(self) -> None:
         assignment = self._consumer.assignment() if self._paused else frozenset()
         for partition in list(self._paused):
-            if not partition.accepting or self._compute_backlog_fraction(partition) <= 0.5 / (len(self.partitions) + 1):
+            if not partition.accepting or self._may_resume(partition):
                 partition.paused = False
                 self._paused.discard(partition)
+                self._paused_ahead.discard(partition)
                 if partition.accepting and partition.tp in assignment:
                     self._consumer.resume([partition.tp])
                 elif not partition.accepting:
                     self._logged_s.pop(partition, None)
+
+    def _may_resume(self, partition: Partition) -> bool:
+        if partition in self._paused_ahead:
+            return not partition.is_ahead
+        return self._compute_backlog_fraction(partition) <= 0.5 / (len(self.partitions) + 1)
 
     def _compute_backlog_fraction(self, partition: Partition) -> float:
         """Returns the fraction of the worker's backlog limit that `partition` uses.

@@ -262,6 +262,8 @@ class PartitionState:
         self.rejections = 0
         """How often in a row the bus rejected their dead letters. Until this succeeds, nothing is committed or fetched
         for them."""
+        self.skipped_keys: set[bytes] = set()
+        """Keys of the merged records that were left to the next owner, while the partitions are being released."""
         self._batch_bytes_max = batch_bytes_max
         self._on_timer = on_timer
         self._closed_batches: list[CommitBatch] = []
@@ -353,6 +355,8 @@ class Partition:
         "base",
         "deduplicator",
         "highest",
+        "is_ahead",
+        "is_merged",
         "is_note_outdated",
         "journal_number",
         "next_offset",
@@ -360,6 +364,7 @@ class Partition:
         "offset_tracker",
         "owned",
         "paused",
+        "read_offset",
         "state",
         "suspects",
         "tables",
@@ -393,6 +398,12 @@ class Partition:
         self.owned = True
         """False after the partition was revoked. Its results must not be committed then."""
         self.paused = False
+        self.is_merged = False
+        """Whether its records stay in order with those of the function's other topics (`merge.py`)."""
+        self.is_ahead = False
+        """Whether its fetched records wait until another partition with the same number has been fetched."""
+        self.read_offset = base
+        """The consumer's position after the last fetch."""
         self.offset_tracker = OffsetTracker()
         self.next_offset = 0
         self.highest = -1
@@ -430,6 +441,7 @@ class Partition:
 
     def read_to(self, offset: int) -> None:
         """Notes that the worker has fetched all records of this partition below `offset`."""
+        self.read_offset = offset
         if offset <= self.base or (self._finished_ranges and self._finished_ranges[-1][1] > offset):
             return  # nothing is new, or a commit without the metadata would forget records that finished out of order
         if self.offset_tracker.read_to(offset):
@@ -529,11 +541,16 @@ class Partition:
         """Whether this worker should still handle `record` while it hands the partition over to another worker.
 
         True if the handling of a later record has started: if `record` were left out, the next worker might repeat that
-        later record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition.
+        later record. For a retry (`attempt` above 1) the result is False, and it stays False for this partition. The same
+        holds if an earlier record of the key was left out in another topic.
         """
-        if attempt > 1:
+        if attempt > 1 or (record.offset <= self.highest and record.key in self.state.skipped_keys):
             self.abandon_gap()
-        return record.offset <= self.highest
+        if record.offset <= self.highest:
+            return True
+        if self.is_merged and record.key is not None:
+            self.state.skipped_keys.add(record.key)
+        return False
 
     def abandon_gap(self) -> None:
         """Lets the worker give up this partition, even if an unfinished record comes before a finished one.

@@ -3,7 +3,7 @@
 Free of I/O and time.
 
 The records of a queue are handled one after another. With ordering "partition", each partition
-has a queue. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With
+has a queue, and merged partitions (`merge.py`) share one. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With
 "none", all concurrent handler calls share one queue. Queues that have work and are not being processed are `ready`, and
 are served in the order in which they became ready. If the handler takes batches, a queue with too few records for a
 batch waits until the batch's time window ends.
@@ -15,7 +15,7 @@ import asyncio
 import enum
 import itertools
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -116,7 +116,7 @@ class QueueSet:
         """Queues of single keys."""
         self._shared = RecordQueue()
         """The single queue for ordering "none". Any number of slots process it at once."""
-        self._by_partition: dict[Partition | PartitionState, RecordQueue] = {}
+        self._by_partition: dict[Partition | PartitionState, RecordQueue] = defaultdict(RecordQueue)
         self.ready: deque[RecordQueue] = deque()
 
     def add(self, partition: Partition, records: Sequence[Record]) -> None:
@@ -137,7 +137,7 @@ class QueueSet:
             return
         queue = self._shared
         if self._ordering == "partition":
-            queue = self._by_partition.setdefault(partition.state if self._tables else partition, RecordQueue())
+            queue = self._by_partition[partition.state if self._tables or partition.is_merged else partition]
         queue.items.extend(map(QueuedRecord, records, itertools.repeat(partition)))
         if self._batch is not None:
             queue.bytes += sum(map(estimate_backlog_bytes, records))

@@ -75,7 +75,7 @@ async def test_binary_mode_stores_the_event_and_its_attributes(gateway: RunningG
     assert gateway.process.registry.decode(record.value, record.headers) == PUSHED
     names = dict(record.headers)
     assert (names["ce_id"], names["ce_source"], names["ce_type"]) == (b"e-1", b"/tests", b"git.pushed")
-    assert names["ce_time"] == b"2014-11-12T17:00:00.250Z"
+    assert names["ce_time"] == b"2014-11-12T17:00:00.250000Z"
     assert names["ce_correlationid"] == b"c-1"
     assert (names["traceparent"] or b"").startswith(b"00-0af7")
     assert record.key == SAMPLE["repository"].encode()

@@ -1,0 +1,283 @@
+"""Merges the topics of a function, so that it handles the events of a key in the order in which they were published.
+
+The merger stands between the fetcher and the dispatcher. For each partition number, it holds the fetched records of all
+topics and releases the earliest of their first records. Times are those of `cloudevents.get_time_us`; ties follow the
+order of the function's topics. The records of one partition always keep their order, whatever their times are.
+
+If a partition has no fetched record, an earlier record may still be on its way. The merger then asks the bus for that
+partition's high watermark, and waits until the consumer has reached it. Only a request that was sent after the waiting
+record had been fetched counts. The end offsets in fetch responses (KIP-695) are not enough, because the responses of
+different brokers have different ages.
+
+The merger never waits for a time or for a record that does not exist yet. So a timestamp in the future delays its
+partition only while the other topics have records.
+
+The retry topic and the topic of schedules are not merged. Their records have no place among the events of a key, so
+they neither wait nor make others wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+import structlog
+
+from sixfold import clock as clocks
+from sixfold import topics
+from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, UnknownTopicError
+from sixfold.functions import AnyFunction
+from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.settings import WorkerSettings
+from sixfold_events.cloudevents import get_time_us
+
+Submit = Callable[[Partition, Sequence[Record]], None]
+"""Takes the next records to handle, which all belong to one partition."""
+
+RECHECK_INTERVAL_S = 1.0
+"""Interval between requests while records wait. A high watermark is never reached if the log lost its last records."""
+
+
+def select_merged_topics(function: AnyFunction, names: Sequence[str]) -> list[str]:
+    """Returns those of a worker's topics, `names`, that must be merged: none, or at least two."""
+    merged = [name for name in names if name not in (function.retry_topic, topics.TICKS.name)]
+    return merged if len(merged) > 1 and function.ordering in ("partition", "key") else []
+
+
+class _HeldRecord(msgspec.Struct, frozen=True, order=True, gc=False):
+    """A fetched record that is not released yet. Records of different topics sort in the order of their release."""
+
+    time_us: int
+    rank: int
+    """The index of its topic among the function's topics."""
+    request_number: int
+    """The number of the first request for high watermarks that is sent after the record was fetched."""
+    record: Record
+
+
+class _HighWatermark(NamedTuple):
+    offset: int
+    request_number: int
+
+
+class _Input:
+    """The held records of one partition, and how far the partition is known to be read."""
+
+    def __init__(self, partition: Partition) -> None:
+        self.partition = partition
+        self.held: deque[_HeldRecord] = deque()
+        self.target: _HighWatermark | None = None
+        """A high watermark that the consumer has not reached yet."""
+        self.reached_request = 0
+        """All records that were stored before the request with this number have been fetched."""
+
+    def set_target(self, target: _HighWatermark) -> None:
+        """Notes a new high watermark. An earlier one stays, so that a busy writer cannot prolong the wait."""
+        if self.target is None or target.offset <= self.target.offset:
+            self.target = target
+
+    def check_target(self) -> None:
+        """Notes whether the consumer has reached the high watermark."""
+        if self.target is not None and self.partition.read_offset >= self.target.offset:
+            self.reached_request = self.target.request_number
+            self.target = None
+
+
+class _InputGroup:
+    """Merges the partitions that have one number. Free of I/O and time."""
+
+    def __init__(self, state: PartitionState, ranks: Mapping[str, int]) -> None:
+        self._state = state
+        self._ranks = ranks
+        self.inputs: dict[int, _Input] = {}
+        """The inputs by the rank of their topic."""
+        self.awaited: list[_Input] = []
+        """The inputs that may have a record before the earliest held one."""
+
+    def update_inputs(self) -> None:
+        """Follows the worker's assignment. Drops the records of revoked partitions; the next owner fetches them."""
+        known = {source.partition: source for source in self.inputs.values()}
+        self.inputs = {
+            self._ranks[partition.tp.topic]: known.get(partition) or _Input(partition)
+            for partition in self._state.partitions
+            if partition.tp.topic in self._ranks
+        }
+
+    @property
+    def has_records(self) -> bool:
+        return any(source.held for source in self.inputs.values())
+
+    def release(self, submit: Submit) -> None:
+        """Submits all records whose place in the order is certain, and notes what the others wait for."""
+        inputs = self.inputs.values()
+        if not all(source.partition.accepting for source in inputs):
+            self.awaited = []  # a partition that is being released is no longer fetched
+            return
+        for source in inputs:
+            source.check_target()
+        heads = [source.held[0] for source in inputs if source.held]
+        heapq.heapify(heads)
+        self._submit_in_order(heads, submit)
+        request_number = heads[0].request_number if heads else 0
+        self.awaited = [source for source in inputs if not source.held and source.reached_request < request_number]
+        needs_fetch = any(source.target is not None for source in self.awaited)
+        for source in inputs:
+            source.partition.is_ahead = needs_fetch and bool(source.held)
+
+    def _submit_in_order(self, heads: list[_HeldRecord], submit: Submit) -> None:
+        """Submits records until one must wait. `heads` is a heap with the first record of each input that has one."""
+        inputs = self.inputs
+        reached_request = min((source.reached_request for source in inputs.values() if not source.held), default=math.inf)
+        records: list[Record] = []
+        while heads and heads[0].request_number <= reached_request:
+            rank = heads[0].rank
+            source = inputs[rank]
+            records.append(source.held.popleft().record)
+            if source.held:
+                heapq.heapreplace(heads, source.held[0])
+            else:
+                heapq.heappop(heads)
+                reached_request = min(reached_request, source.reached_request)
+            if not heads or heads[0].rank != rank or heads[0].request_number > reached_request:
+                submit(source.partition, records)
+                records = []
+
+
+class Merger:
+    """Passes a worker's fetched records to `submit`, in the order of their times across the topics `names`.
+
+    The caller must start the method `run` as a task. `on_progress` is called when records may have been released
+    without a fetch.
+    """
+
+    def __init__(
+        self,
+        function: str,
+        names: Sequence[str],
+        bus: Bus,
+        clock: clocks.Clock,
+        settings: WorkerSettings,
+        *,
+        submit: Submit,
+        on_progress: Callable[[], None],
+    ) -> None:
+        self.is_bus_unavailable = False
+        """Whether the last request for high watermarks failed."""
+        self._log = structlog.get_logger().bind(function=function)
+        self._ranks = {name: rank for rank, name in enumerate(names)}
+        self._bus = bus
+        self._clock = clock
+        self._settings = settings
+        self._submit = submit
+        self._on_progress = on_progress
+        self._groups: dict[PartitionState, _InputGroup] = {}
+        """The partition numbers that have held records."""
+        self._next_request_number = 1
+        self._needs_request = asyncio.Event()
+
+    def add(self, partition: Partition, records: Sequence[Record]) -> None:
+        """Takes the fetched `records` of `partition`. Call it also if only the consumer's position has moved."""
+        rank = self._ranks.get(partition.tp.topic)
+        if rank is None:
+            if records:
+                self._submit(partition, records)
+            return
+        state = partition.state
+        if state not in self._groups:
+            if not records:
+                return
+            self._groups[state] = _InputGroup(state, self._ranks)
+        partition.is_merged = True
+        group = self._groups[state]
+        group.update_inputs()
+        number = self._next_request_number
+        group.inputs[rank].held += [
+            _HeldRecord(get_time_us(record.headers, record.timestamp_ms), rank, number, record) for record in records
+        ]
+        self._release(state, group)
+
+    @property
+    def has_records(self) -> bool:
+        """Whether records are held."""
+        return bool(self._groups)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether held records wait only for the bus. A paused partition waits for a handler, a retry or a batch."""
+        return any(
+            source.target is None or not source.partition.paused
+            for group in self._groups.values()
+            for source in group.awaited
+        )
+
+    async def run(self, topic_specs: Mapping[str, TopicSpec]) -> None:
+        """Requests high watermarks while records wait for them, until cancelled. `topic_specs` has all topics.
+
+        Retries while the bus is unavailable, and while a deleted topic is still assigned. Raises other errors.
+        """
+        self._check_partition_counts(topic_specs)
+        failures = 0
+        while True:
+            await self._wait_until_request_is_due()
+            try:
+                await self._request_high_watermarks()
+                failures = 0
+            except (BusUnavailableError, UnknownTopicError) as error:
+                failures += 1
+                if failures == 1:
+                    self._log.warning(
+                        "cannot read the end offsets of the topics; records wait until a retry succeeds",
+                        action="merge.waiting",
+                        reason=str(error),
+                    )
+            self.is_bus_unavailable = failures > 0
+            self._needs_request.clear()
+            for state, group in list(self._groups.items()):
+                group.update_inputs()
+                self._release(state, group)
+            self._on_progress()
+            if failures:
+                await self._clock.sleep(self._settings.compute_bus_delay_s(failures))
+
+    def _check_partition_counts(self, topic_specs: Mapping[str, TopicSpec]) -> None:
+        counts = {name: topic_specs[name].partitions for name in self._ranks if name in topic_specs}
+        if len(set(counts.values())) > 1:
+            self._log.warning(
+                "the events of a key stay in order only across topics with the same number of partitions; give the "
+                'topics the same number, or declare ordering="none"',
+                action="merge.partitions",
+                partitions=counts,
+            )
+
+    async def _wait_until_request_is_due(self) -> None:
+        if not self._groups:
+            await self._needs_request.wait()
+            return
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._needs_request.wait(), RECHECK_INTERVAL_S)
+
+    async def _request_high_watermarks(self) -> None:
+        """Reads the high watermarks of all partitions whose number has held records, in one call."""
+        number = self._next_request_number
+        self._next_request_number += 1
+        for group in self._groups.values():
+            group.update_inputs()
+        inputs = [source for group in self._groups.values() for source in group.inputs.values()]
+        if not inputs:
+            return
+        offsets = await self._bus.written_offsets([source.partition.tp for source in inputs])
+        for source in inputs:
+            source.set_target(_HighWatermark(offsets[source.partition.tp].end, number))
+
+    def _release(self, state: PartitionState, group: _InputGroup) -> None:
+        group.release(self._submit)
+        if not group.has_records:
+            del self._groups[state]
+        elif any(source.target is None for source in group.awaited):
+            self._needs_request.set()
