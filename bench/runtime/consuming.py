@@ -75,6 +75,23 @@ async def json(lab: Lab) -> Outcome:
     return outcome
 
 
+async def two_topics(lab: Lab) -> Outcome:
+    """A no-op async handler: two topics whose events alternate, which is the most work for the merge, beside one."""
+    topic, count = await lab.readings(OURS)
+    first_topic = lab.name("readings")
+    await load.fill_two_topics(lab.bus, first_topic, count)
+    rates = await rounds.interleaved(
+        {
+            "two": functools.partial(consuming_rate, lab, "ours", first_topic, count, mode="two_topics"),
+            "one": functools.partial(consuming_rate, lab, "ours", topic, count, mode="noop"),
+        },
+        lab.scale.rounds,
+    )
+    outcome = Outcome()
+    outcome.add_ratio("two_topics_vs_one", rates["two"], rates["one"])
+    return outcome
+
+
 async def batch(lab: Lab) -> Outcome:
     """A no-op async handler, many events at a time."""
     return await _compare_with_peer(lab, "batch_vs_bare", BATCH, mode="batch")

@@ -13,6 +13,8 @@ from aiokafka import AIOKafkaProducer
 from bench.runtime.job import KEYS, NOTE, Job
 from sixfold import Event
 from sixfold.bus import Bus, NewRecord, Record, TopicSpec
+from sixfold.clock import SystemClock
+from sixfold.publisher import create_record
 from sixfold_events import avro, cloudevents
 from sixfold_events.type_registry import TypeRegistry
 
@@ -31,6 +33,15 @@ class Reading(Event, type="reading.taken", topic="bench.readings", key="sensor")
     note: str
 
 
+class SecondReading(Event, type="reading.second", topic="bench.second", key="sensor"):
+    """A reading in the second topic of a function with two topics; as large."""
+
+    sensor: str
+    number: int
+    value: float
+    note: str
+
+
 class Transformed(Event, type="reading.transformed", topic="bench.transformed", key="sensor"):
     """What a function that transforms makes of a reading; as large."""
 
@@ -41,13 +52,19 @@ class Transformed(Event, type="reading.transformed", topic="bench.transformed", 
 
 
 CODEC = avro.codec(Reading)
-REGISTRY = TypeRegistry([Reading, Transformed])
+REGISTRY = TypeRegistry([Reading, SecondReading, Transformed])
 
 
 def set_topics(topic: str, output: str = Transformed.__event__.topic) -> None:
     """From now on this process publishes and takes readings by `topic`, and emits by `output`: each run has its own."""
     Reading.__event__ = Reading.__event__._replace(topic=topic)
+    SecondReading.__event__ = SecondReading.__event__._replace(topic=second_topic(topic))
     Transformed.__event__ = Transformed.__event__._replace(topic=output)
+
+
+def second_topic(topic: str) -> str:
+    """The topic that a function with two topics reads beside `topic`."""
+    return f"{topic}.second"
 
 
 def output_topic(job: Job) -> str:
@@ -126,6 +143,22 @@ async def fill(
         # One call after the other: two on the way would mix the order of a key.
         part = numbers[start : start + FILL]
         await bus.publish(records(topic, part, keys=keys, partitions=partitions, plain_json=plain_json))
+
+
+async def fill_two_topics(bus: Bus, topic: str, count: int) -> None:
+    """Creates `topic` and its second topic. The readings of each partition number alternate between them."""
+    await bus.create_topics([TopicSpec(name=name, partitions=PARTITIONS) for name in (topic, second_topic(topic))])
+    clock = SystemClock()
+    for start in range(0, count, FILL):
+        new_records = []
+        for number in range(start, min(start + FILL, count)):
+            is_second = number // PARTITIONS % 2
+            event = SecondReading(**msgspec.structs.asdict(reading(number))) if is_second else reading(number)
+            name = second_topic(topic) if is_second else topic
+            new_records.append(
+                create_record(event, source="/bench", clock=clock, topic=name, partition=number % PARTITIONS)
+            )
+        await bus.publish(new_records)
 
 
 @asynccontextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -12,7 +13,7 @@ from typing import Any
 import uvloop
 
 from bench.runtime.job import GROUP, Job, read_job
-from bench.runtime.load import REGISTRY, Reading, Transformed, output_topic, reading, set_topics
+from bench.runtime.load import REGISTRY, Reading, SecondReading, Transformed, output_topic, reading, set_topics
 from bench.runtime.tally import OrderedTally, Tally, burn, print_report
 from sixfold import Batch, BatchContext, Context, Publisher, function
 from sixfold.bus import Bus, open_bus
@@ -43,6 +44,11 @@ def noop_json(job: Job) -> Sequence[AnyFunction]:
     """As `noop`, for a topic with plain JSON."""
     Reading.__event__ = Reading.__event__._replace(format="json")
     return noop(job)
+
+
+def two_topics(job: Job) -> Sequence[AnyFunction]:
+    """As `noop`, for a function with two topics."""
+    return [dataclasses.replace(handler, on=(Reading, SecondReading)) for handler in noop(job)]
 
 
 def batch(job: Job) -> Sequence[AnyFunction]:
@@ -144,7 +150,7 @@ def transform(job: Job) -> Sequence[AnyFunction]:
 
 
 KINDS: dict[str, Callable[[Job], Sequence[AnyFunction]]] = {
-    kind.__name__: kind for kind in (noop, noop_json, batch, keyed, cpu, table, many, transform)
+    kind.__name__: kind for kind in (noop, noop_json, two_topics, batch, keyed, cpu, table, many, transform)
 }
 
 

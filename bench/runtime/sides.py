@@ -105,7 +105,8 @@ async def wait_for_commit(lab: Lab, group: str, topic: str, offsets: int, timeou
     while True:
         committed = await lab.bus.committed(group)
         observed_s = time.monotonic()
-        total = sum(offset for partition, offset in committed.items() if partition.topic == topic)
+        topics = (topic, load.second_topic(topic))
+        total = sum(offset for partition, offset in committed.items() if partition.topic in topics)
         if total >= offsets:
             return observed_s
         if observed_s > deadline:

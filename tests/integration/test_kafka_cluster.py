@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,6 +14,7 @@ from unittest import mock
 import pytest
 from aiokafka.conn import AIOKafkaConnection
 from tests.functions.volume.in_process_cluster import InProcessVolume
+from tests.integration import pair_publisher
 from tests.integration.conftest import working
 from tests.support import brokers, buses, naming, waiting
 from tests.support.records import create_topic, publish_numbers, read_records, read_values
@@ -72,6 +74,31 @@ async def test_a_consumer_reads_from_the_replica_in_its_zone(
                 lambda: len(fetch_ports) >= goal and len({*fetch_ports[-3:]}) == 1, "fetches go to one broker"
             )
             assert fetch_ports[-1] == ports[1]
+
+
+async def test_live_events_of_concurrent_publishers_stay_in_order_across_topics(
+    cluster3: Cluster, tmp_path: Path
+) -> None:
+    """The responses of different brokers have different ages, so a pair's second event is often fetched first."""
+    url, types = f"kafka://{cluster3.bootstrap}", (pair_publisher.Second, pair_publisher.First)
+    handled: dict[int, list[str]] = {number: [] for number in range(pair_publisher.PAIRS)}
+
+    @function(on=types, name="pairs")
+    async def note(event: pair_publisher.First | pair_publisher.Second, ctx: Context) -> None:
+        handled[event.number].append(type(event).__name__)
+
+    async with open_bus(url, data_dir=tmp_path, threaded=True) as bus:
+        for cls in types:
+            await create_topic(bus, cls.__event__.topic, PARTITIONS)
+        await bus.publish([create_record(pair_publisher.First(number=0), source="/test", clock=waiting.CLOCK)])
+        async with working(bus, tmp_path, note, events=types):
+            await waiting.eventually(lambda: handled[0], "the function runs", MOVED_S)
+            handled[0].clear()
+            arguments = ["-m", pair_publisher.__name__, url, str(tmp_path)]
+            process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=Path(__file__).parents[2])
+            assert await process.wait() == 0
+            await waiting.eventually(lambda: min(map(len, handled.values())) >= 2, "all pairs are handled", MOVED_S)
+    assert [number for number, pair in handled.items() if pair != ["First", "Second"]] == []
 
 
 async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a_while(

@@ -104,6 +104,34 @@ async def transaction(place: buses.BusLocation) -> AsyncIterator[AIOKafkaProduce
 
 
 @pytest.mark.slow
+async def test_an_open_transaction_in_one_topic_holds_later_events_of_the_other(
+    kafka: Bus, cluster: buses.BusLocation, tmp_path: Path
+) -> None:
+    """The order was committed, but lies behind the transaction. Waiting for it does not count as being stuck."""
+    handled: list[Event] = []
+
+    @function(on=[Bill, Order], name=f"lag-{RUN}.merge")
+    async def note(event: Bill | Order, ctx: Context) -> None:
+        handled.append(event)
+
+    events = [Order(number=1), Bill(number=1)]
+    async with running(kafka, tmp_path, note) as (run,):
+
+        def is_waiting() -> bool:
+            snapshot = None if run.worker is None else run.worker.take_snapshot()
+            return snapshot is not None and snapshot.backlog == 1 and snapshot.is_waiting
+
+        async with transaction(cluster) as producer:
+            await producer.send_and_wait(ORDERS, b"never committed", partition=0)
+            await kafka.publish([create_record(event, source="/test", clock=CLOCK, partition=0) for event in events])
+            await eventually(is_waiting, "the bill waits", SOON_S)
+            assert not handled
+            await producer.abort_transaction()
+        await eventually(lambda: len(handled) == 2, "both are handled", SOON_S)
+    assert handled == events
+
+
+@pytest.mark.slow
 async def test_transaction_markers_are_no_lag(kafka: Bus, cluster: buses.BusLocation, tmp_path: Path) -> None:
     handled: list[int] = []
 

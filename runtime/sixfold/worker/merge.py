@@ -33,6 +33,7 @@ from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, UnknownTopicError
 from sixfold.functions import AnyFunction
+from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.cloudevents import get_time_us
@@ -133,7 +134,9 @@ class _InputGroup:
     def _submit_in_order(self, heads: list[_HeldRecord], submit: Submit) -> None:
         """Submits records until one must wait. `heads` is a heap with the first record of each input that has one."""
         inputs = self.inputs
-        reached_request = min((source.reached_request for source in inputs.values() if not source.held), default=math.inf)
+        reached_request = min(
+            (source.reached_request for source in inputs.values() if not source.held), default=math.inf
+        )
         records: list[Record] = []
         while heads and heads[0].request_number <= reached_request:
             rank = heads[0].rank
@@ -152,8 +155,7 @@ class _InputGroup:
 class Merger:
     """Passes a worker's fetched records to `submit`, in the order of their times across the topics `names`.
 
-    The caller must start the method `run` as a task. `on_progress` is called when records may have been released
-    without a fetch.
+    The caller must start the method `run` as a task.
     """
 
     def __init__(
@@ -165,9 +167,9 @@ class Merger:
         settings: WorkerSettings,
         *,
         submit: Submit,
-        on_progress: Callable[[], None],
+        fetcher: Fetcher,
     ) -> None:
-        self.is_bus_unavailable = False
+        self._is_bus_unavailable = False
         """Whether the last request for high watermarks failed."""
         self._log = structlog.get_logger().bind(function=function)
         self._ranks = {name: rank for rank, name in enumerate(names)}
@@ -175,7 +177,7 @@ class Merger:
         self._clock = clock
         self._settings = settings
         self._submit = submit
-        self._on_progress = on_progress
+        self._fetcher = fetcher
         self._groups: dict[PartitionState, _InputGroup] = {}
         """The partition numbers that have held records."""
         self._next_request_number = 1
@@ -203,9 +205,9 @@ class Merger:
         self._release(state, group)
 
     @property
-    def has_records(self) -> bool:
-        """Whether records are held."""
-        return bool(self._groups)
+    def is_waiting(self) -> bool:
+        """Whether records are held for a reason that a restart cannot remove: an open transaction, or a bus error."""
+        return bool(self._groups) and (self._is_bus_unavailable or self._fetcher.has_open_transaction)
 
     @property
     def is_busy(self) -> bool:
@@ -236,21 +238,21 @@ class Merger:
                         action="merge.waiting",
                         reason=str(error),
                     )
-            self.is_bus_unavailable = failures > 0
+            self._is_bus_unavailable = failures > 0
             self._needs_request.clear()
             for state, group in list(self._groups.items()):
                 group.update_inputs()
                 self._release(state, group)
-            self._on_progress()
+            self._fetcher.notify_progress()
             if failures:
                 await self._clock.sleep(self._settings.compute_bus_delay_s(failures))
 
     def _check_partition_counts(self, topic_specs: Mapping[str, TopicSpec]) -> None:
         counts = {name: topic_specs[name].partitions for name in self._ranks if name in topic_specs}
         if len(set(counts.values())) > 1:
-            self._log.warning(
-                "the events of a key stay in order only across topics with the same number of partitions; give the "
-                'topics the same number, or declare ordering="none"',
+            self._log.info(
+                "the topics have different numbers of partitions, so the events of a key do not stay in order across "
+                "them; give them the same number if the function needs this order",
                 action="merge.partitions",
                 partitions=counts,
             )

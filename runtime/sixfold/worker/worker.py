@@ -35,6 +35,7 @@ from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.dispatcher import Dispatcher
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.fetcher import Fetcher, FetchLock
+from sixfold.worker.merge import Merger, Submit, select_merged_topics
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE, DrainTimeouts, WorkerSettings
 from sixfold.worker.timer_service import TimerService
@@ -43,8 +44,9 @@ from sixfold.worker.timer_service import TimerService
 # `runner.py` checks each worker regularly and replaces a stuck one. The watchdog counts checks, not seconds. So a
 # suspended machine or a blocked event loop causes no false alarm.
 # A worker is not stuck while it waits for an event that will come: the end of a handler within its time limit, the time
-# of a retry or of a batch's window, the pause of a circuit breaker, or a bus that is unavailable or has a full disk. A
-# fetch that never returns always counts as stuck, because no new records could arrive.
+# of a retry or of a batch's window, the pause of a circuit breaker, the end of a transaction, or a bus that is
+# unavailable or has a full disk. A fetch that never returns always counts as stuck, because no new records could
+# arrive.
 
 STUCK_CHECKS = 4
 """Checks without progress, including the first, until a worker counts as stuck."""
@@ -223,6 +225,12 @@ class Worker:
             journal=journal,
         )
         self._journal = journal
+        self._submit: Submit = self._dispatcher.submit
+        self._merger: Merger | None = None
+        if merged_topics := select_merged_topics(function, self.topics):
+            self._merger = Merger(
+                function.name, merged_topics, bus, bus_clock, settings, submit=self._submit, fetcher=self._fetcher
+            )
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs until `stopping` is set. Then finishes running handlers, commits and leaves the group.
@@ -243,6 +251,8 @@ class Worker:
                 commit_task = asyncio.create_task(self._committer.run(), name=f"{self.function.name} commit")
                 timer_task = asyncio.create_task(self._timer_service.run(), name=f"{self.function.name} timers")
                 tasks += [fetch_task, commit_task, timer_task, *self._dispatcher.start(stopping)]
+                if self._merger is not None:
+                    tasks.append(asyncio.create_task(self._merger.run(topic_specs), name=f"{self.function.name} merge"))
                 stop_tasks: list[asyncio.Task[Any]] = [
                     asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop")
                 ]
@@ -285,6 +295,7 @@ class Worker:
         """What the worker is doing now."""
         joining = self._is_assigning or (not self._joined and not self._fetcher.started)
         busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
+        busy = busy or (self._merger is not None and self._merger.is_busy)
         return Activity(busy, (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s()))
 
     def take_snapshot(self) -> ProgressSnapshot:
@@ -304,6 +315,7 @@ class Worker:
             is_waiting=self._committer.is_bus_unavailable
             or self._committer.is_blocked
             or self._fetcher.is_bus_unavailable
+            or (self._merger is not None and self._merger.is_waiting)
             or self._dispatcher.is_waiting(self._process.clock.monotonic()),
             backlog=sum(partition.backlog_records for partition in partitions),
             has_uncommitted=not self._committer.is_idle(),
@@ -420,8 +432,10 @@ class Worker:
         self._log.info("partitions released", action="gone", partitions=_format_partitions(partitions))
 
     def _on_fetched(self, partition: Partition, records: Sequence[Record]) -> None:
-        if records:
-            self._dispatcher.submit(partition, records)
+        if self._merger is not None:
+            self._merger.add(partition, records)
+        elif records:
+            self._submit(partition, records)
         if partition.state.is_dirty:  # records finished by an earlier owner, or offsets without a record
             self._committer.add(partition, 0, records=0)
 
