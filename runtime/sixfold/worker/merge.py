@@ -72,7 +72,7 @@ class _Input:
 
     def __init__(self, partition: Partition) -> None:
         self.partition = partition
-        self.held: deque[_HeldRecord] = deque()
+        self.buffer: deque[_HeldRecord] = deque()
         self.target: _HighWatermark | None = None
         """A high watermark that the consumer has not reached yet."""
         self.reached_request = 0
@@ -103,16 +103,16 @@ class _InputGroup:
 
     def update_inputs(self) -> None:
         """Follows the worker's assignment. Drops the records of revoked partitions; the next owner fetches them."""
-        known = {source.partition: source for source in self.inputs.values()}
+        inputs_by_partition = {source.partition: source for source in self.inputs.values()}
         self.inputs = {
-            self._ranks[partition.tp.topic]: known.get(partition) or _Input(partition)
+            self._ranks[partition.tp.topic]: inputs_by_partition.get(partition) or _Input(partition)
             for partition in self._state.partitions
             if partition.tp.topic in self._ranks
         }
 
     @property
     def has_records(self) -> bool:
-        return any(source.held for source in self.inputs.values())
+        return any(source.buffer for source in self.inputs.values())
 
     def release(self, submit: Submit) -> None:
         """Submits all records whose place in the order is certain, and notes what the others wait for."""
@@ -122,28 +122,28 @@ class _InputGroup:
             return
         for source in inputs:
             source.check_target()
-        heads = [source.held[0] for source in inputs if source.held]
+        heads = [source.buffer[0] for source in inputs if source.buffer]
         heapq.heapify(heads)
         self._submit_in_order(heads, submit)
         request_number = heads[0].request_number if heads else 0
-        self.awaited = [source for source in inputs if not source.held and source.reached_request < request_number]
+        self.awaited = [source for source in inputs if not source.buffer and source.reached_request < request_number]
         needs_fetch = any(source.target is not None for source in self.awaited)
         for source in inputs:
-            source.partition.is_ahead = needs_fetch and bool(source.held)
+            source.partition.is_ahead = needs_fetch and bool(source.buffer)
 
     def _submit_in_order(self, heads: list[_HeldRecord], submit: Submit) -> None:
         """Submits records until one must wait. `heads` is a heap with the first record of each input that has one."""
         inputs = self.inputs
         reached_request = min(
-            (source.reached_request for source in inputs.values() if not source.held), default=math.inf
+            (source.reached_request for source in inputs.values() if not source.buffer), default=math.inf
         )
         records: list[Record] = []
         while heads and heads[0].request_number <= reached_request:
             rank = heads[0].rank
             source = inputs[rank]
-            records.append(source.held.popleft().record)
-            if source.held:
-                heapq.heapreplace(heads, source.held[0])
+            records.append(source.buffer.popleft().record)
+            if source.buffer:
+                heapq.heapreplace(heads, source.buffer[0])
             else:
                 heapq.heappop(heads)
                 reached_request = min(reached_request, source.reached_request)
@@ -199,7 +199,7 @@ class Merger:
         group = self._groups[state]
         group.update_inputs()
         number = self._next_request_number
-        group.inputs[rank].held += [
+        group.inputs[rank].buffer += [
             _HeldRecord(get_time_us(record.headers, record.timestamp_ms), rank, number, record) for record in records
         ]
         self._release(state, group)
