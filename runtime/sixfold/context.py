@@ -127,17 +127,20 @@ class Context(msgspec.Struct, eq=False):
     def schedule(self, at: datetime.datetime | datetime.timedelta, event: Event, *, name: str | None = None) -> None:
         """Publishes `event` at a time (with a time zone) or after a delay.
 
+        With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
         The timer is durable once the handler returned. `name` identifies it: setting a timer with the same name again
         replaces it, and `unschedule` cancels it. Each partition number has its own names, so handlers of events with
         the same key share them. Raises UndeclaredEmitError, as `emit` does.
         """
         self._check_declared(event)
         if isinstance(at, datetime.timedelta):
-            due_ms = clocks.now_ms(self.clock) + round(at.total_seconds() * 1000)
+            due_ms = self._effects.time_ms + round(at.total_seconds() * 1000)
         elif at.tzinfo is None:
             raise errors.DeclarationError(f"{self.function.name}: {at.isoformat()} has no time zone; add one")
         else:
             due_ms = round(at.timestamp() * 1000)
+        if self.function.ordering == "time":
+            due_ms = max(due_ms, self._effects.time_ms + 1)  # an event cannot come before its cause
         self._effects.set_timer(name or None, ScheduledEvent(due_ms, event))
 
     def unschedule(self, name: str) -> None:

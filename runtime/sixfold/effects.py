@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import encryption, publisher, request_reply, topics
+from sixfold import encryption, origin, publisher, request_reply, topics
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -74,7 +74,9 @@ class Effects(msgspec.Struct, eq=False):
 
     @property
     def time_ms(self) -> int:
-        """The time by which rows expire and windows close, in Unix milliseconds."""
+        """The time by which rows expire and windows close, in Unix milliseconds: with time order, that of the origin."""
+        if self.record.origin and self.function.ordering == "time":
+            return origin.get_time_us(self.record.origin) // 1000
         return clocks.now_ms(self.process.clock)
 
     def is_empty(self) -> bool:
@@ -137,6 +139,8 @@ class Effects(msgspec.Struct, eq=False):
             self._encode(event, index, clocks.next_time_us(clock), headers)
             for index, (event, headers) in enumerate(self.emitted)
         ]
+        if self.record.origin and self.process.topology.forwards_origin(self.function.name):
+            records = [self._add_origin(record, index) for index, record in enumerate(records)]
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
             reply = self._encode(self.reply, _REPLY_INDEX, clocks.next_time_us(clock))
             key = self.event_id.encode()
@@ -152,6 +156,10 @@ class Effects(msgspec.Struct, eq=False):
         if self.timers:
             state.update(self._encode_timers())
         return state
+
+    def _add_origin(self, record: NewRecord, index: int) -> NewRecord:
+        header = origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
+        return msgspec.structs.replace(record, headers=[*record.headers, header])
 
     def _get_batch_writes(self, table: str) -> Overlay | None:
         return None

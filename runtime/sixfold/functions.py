@@ -137,6 +137,8 @@ SEEN_TABLE = "sixfold-seen"
 """Table in which `state/deduplication.py` stores the ids of handled events. Functions cannot declare it."""
 NAMED_TIMERS_TABLE = "sixfold-named-timers"
 """Table without rows. Its partition count is read by `state/copartitioning.py`. Functions cannot declare it."""
+PROGRESS_TABLE = "sixfold-progress"
+"""Table with the checkpoints of time order (`worker/event_time/`). Functions cannot declare it."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -252,6 +254,14 @@ class Function(Generic[P, R]):
         return tuple(dict.fromkeys((*(cls.__event__.topic for cls in self.on), *self.raw_topics)))
 
     @property
+    def feedback_topics(self) -> frozenset[str]:
+        """Topics on which a time-ordered function consumes event types that it emits, for example from its timers."""
+        if self.ordering != "time":
+            return frozenset()
+        topics = {cls.__event__.topic for cls in self.emits if cls in self.on}
+        return frozenset(topics.intersection(self.resolve_sources(topics)))
+
+    @property
     def retry_topic(self) -> str:
         """Topic for records that return to this function: delayed retries and redriven dead letters.
 
@@ -309,6 +319,7 @@ def function(
     topics: str | Sequence[str] = (),
     name: str | None = None,
     ordering: Ordering | None = None,
+    delay_s: float = 1.0,
     concurrency: int = 1,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
@@ -364,6 +375,7 @@ def function(
             reads=_to_types(reads),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
             ordering=ordering or ("time" if specs else "partition"),
+            delay_s=delay_s,
             concurrency=concurrency,
             retry=retry or Retry(),
             timeout_s=timeout_s,
@@ -466,6 +478,20 @@ _RULES = (
         lambda f: f.breaker is not None and not f.breaker.reset_timeout_s >= 0,
         "breaker: reset_timeout_s is {f.breaker.reset_timeout_s:g}, expected 0 or more seconds",
     ),
+    _Rule(lambda f: not 0 <= f.delay_s <= 3600, "delay_s is {f.delay_s:g}, expected 0 to 3600 seconds"),
+    _Rule(
+        lambda f: f.delay_s != Function.delay_s and f.ordering != "time",
+        'delay_s needs ordering="time", found {f.ordering!r}; to publish an event later, use ctx.schedule',
+    ),
+    _Rule(
+        lambda f: f.ordering == "time" and f.batch is not None,
+        'ordering="time" cannot take batches, because windows close and timers fire between two events; remove batch=, '
+        'or set ordering="partition"',
+    ),
+    _Rule(
+        lambda f: f.ordering == "time" and f.retry.mode == "topic",
+        'ordering="time" needs Retry(mode="in_place"), because records from a retry topic arrive out of order',
+    ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
     _Rule(
         lambda f: f.delivery == "effectively-once" and f.ordering == "none",
@@ -514,7 +540,7 @@ def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     _check_types(function)
     for table in function.tables:
-        if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE):
+        if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE):
             raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
         if function.tables.count(table) > 1:
             raise FunctionDefinitionError(f"{function.name}: the table {table!r} is declared twice; declare it once")

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import datetime
 import itertools
 import os
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold import origin as origins
 from sixfold.bus.base import Bus, NewRecord, Position, TopicSpec
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
@@ -23,7 +27,7 @@ if TYPE_CHECKING:
 
 Headers = Mapping[str, str | bytes]
 """Record headers that a user adds to an event, for example a tenant or a priority."""
-_RESERVED = ("content-type", "traceparent", "tracestate", avro.HEADER)
+_RESERVED = ("content-type", "traceparent", "tracestate", avro.HEADER, origins.HEADER, origins.TIME_HEADER)
 
 
 class RecordEncoder:
@@ -184,12 +188,22 @@ class Publisher:
         """Schema prefixes of the event types whose schemas were already made known to readers."""
 
     async def publish(
-        self, *events: Event | Tombstone, correlation_id: str = "", headers: Headers | None = None
+        self,
+        *events: Event | Tombstone,
+        correlation_id: str = "",
+        headers: Headers | None = None,
+        origin: datetime.datetime | None = None,
     ) -> list[Position]:
-        """Stores `events` durably, in the given order within each partition, each with `headers`."""
-        return await self.publish_records(
-            *[await self.record(event, correlation_id=correlation_id, headers=headers) for event in events]
-        )
+        """Stores `events` durably, in the given order within each partition, each with `headers`.
+
+        `origin` imports history: time-ordered functions handle the events as if they were published at that time.
+        Raises UsageError if it has no time zone or lies in the future.
+        """
+        records = [await self.record(event, correlation_id=correlation_id, headers=headers) for event in events]
+        if origin is not None:
+            header = origins.encode_time_header(origin, clocks.now_ms(self._clock))
+            records = [msgspec.structs.replace(record, headers=[*record.headers, header]) for record in records]
+        return await self.publish_records(*records)
 
     async def record(
         self, event: Event | Tombstone, *, correlation_id: str = "", headers: Headers | None = None

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import datetime
 import random
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -121,9 +122,17 @@ class Client:
                 await self._read_task
         self._pending.cancel_all()
 
-    async def publish(self, *events: Event | Tombstone, headers: publisher.Headers | None = None) -> list[Position]:
-        """Publishes `events` without waiting for a reply. Returns their positions once they are stored."""
-        return await self._publisher.publish(*events, headers=headers)
+    async def publish(
+        self,
+        *events: Event | Tombstone,
+        headers: publisher.Headers | None = None,
+        origin: datetime.datetime | None = None,
+    ) -> list[Position]:
+        """Publishes `events` without waiting for a reply. Returns their positions once they are stored.
+
+        `origin` imports history with its own time; see `Publisher.publish`.
+        """
+        return await self._publisher.publish(*events, headers=headers, origin=origin)
 
     async def request(self, event: Event, *, timeout_s: float = TIMEOUT_S) -> Event:
         """Publishes `event` and returns the reply of a function.

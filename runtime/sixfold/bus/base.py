@@ -143,6 +143,8 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     headers: Sequence[Header]
     log_append_time: bool = False
     """Whether `timestamp_ms` is the time when the broker stored the record (`message.timestamp.type`)."""
+    origin: bytes = b""
+    """Set by the worker of a time-ordered function, or of one that it awaits; see `origin.py`."""
 
 
 class NewRecord(msgspec.Struct, frozen=True, gc=False):

@@ -19,10 +19,15 @@ from collections.abc import Iterable, Mapping, Sequence
 
 PREFIX = "gaps:"
 ATTEMPTS_PREFIX = "tries:"
+FLOOR_PREFIX = "floor:"
+"""Part with the latest time of an outside record below the offset (`worker/origins.py`)."""
+FRONTIER_PREFIX = "time:"
+"""Part with the time before which a time-ordered function has committed all its outputs."""
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""
 _BYTES_MAX = (TEXT_CHARS_MAX - len(PREFIX)) // 4 * 3
 _ATTEMPTS_BYTES_MAX = 300
+_TIME_DIGITS_MAX = 17
 _RUN_MAX = 10_000
 """Number of records in the largest batch."""
 
@@ -62,6 +67,17 @@ def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
         data += triple
         last = first + len(rest) + 1
     return _encode_part(ATTEMPTS_PREFIX, data)
+
+
+def encode_time(prefix: str, time_us: int) -> str:
+    """Encodes a time in Unix microseconds as the part `prefix`. The text is empty for 0."""
+    return f"{prefix}{time_us}" if time_us else ""
+
+
+def decode_time(prefix: str, text: str) -> int:
+    """Reads the time in the part `prefix` of `text`; 0 if the part is missing or damaged."""
+    digits = next((part.removeprefix(prefix) for part in text.split(";") if part.startswith(prefix)), "")
+    return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= _TIME_DIGITS_MAX else 0
 
 
 def _encode_part(prefix: str, data: bytearray) -> str:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import datetime
 import functools
 import inspect
 import os
@@ -35,7 +36,14 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, NAMED_TIMERS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
+from sixfold.functions import (
+    INTERNAL_TOPIC_SUFFIXES,
+    NAMED_TIMERS_TABLE,
+    PROGRESS_TABLE,
+    SEEN_TABLE,
+    TIMERS_TABLE,
+    AnyFunction,
+)
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.state import codec
@@ -52,7 +60,7 @@ from sixfold_events.type_registry import TypeRegistry
 E = TypeVar("E", bound=Event)
 
 
-LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, drain_s=2.0)
+LIMITS = dataclasses.replace(DEFAULT, linger_s=0.001, round_s=0.002, drain_s=2.0)
 """Worker settings as in production, but offsets are committed almost at once."""
 
 
@@ -283,7 +291,7 @@ class Harness:
 
     def _changelogs(self) -> list[str]:
         """Returns the names of the changelog topics in which Kafka may store the functions' tables."""
-        tables = (TIMERS_TABLE, NAMED_TIMERS_TABLE, SEEN_TABLE)
+        tables = (TIMERS_TABLE, NAMED_TIMERS_TABLE, SEEN_TABLE, PROGRESS_TABLE)
         return [
             f"{function.name}.{table}.changelog"
             for function in self._functions
@@ -320,17 +328,25 @@ class Harness:
         self._tasks = []
 
     async def publish(
-        self, *events: Event | Tombstone, correlation_id: str = "", headers: publisher.Headers | None = None
+        self,
+        *events: Event | Tombstone,
+        correlation_id: str = "",
+        headers: publisher.Headers | None = None,
+        origin: datetime.datetime | None = None,
     ) -> list[Position]:
         """Publishes `events` as an external client does."""
-        return await self._publisher.publish(*events, correlation_id=correlation_id, headers=headers)
+        return await self._publisher.publish(*events, correlation_id=correlation_id, headers=headers, origin=origin)
 
     async def publish_records(self, *records: NewRecord) -> list[Position]:
         """Publishes `records` unchanged, for example broken records and tombstones."""
         return await self.process.require_bus().publish(records)
 
     async def advance(self, seconds: float) -> None:
-        """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock."""
+        """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock.
+
+        Time-ordered functions stay `delay_s` behind the clock, so the clock moves by the longest of these in addition.
+        """
+        seconds += max((run.function.delay_s for run in self._runners if run.function.ordering == "time"), default=0.0)
         if isinstance(self.clock, simulation.VirtualClock):
             await self.clock.sleep(seconds)
         else:
@@ -457,7 +473,7 @@ class Harness:
                 return False  # after a crash or a rebalance; the missing partitions may have retries
         for run in self._runners:
             activity = None if run.worker is None else run.worker.get_activity()
-            if activity is None or activity.busy or activity.due_s:
+            if activity is None or activity.busy or activity.due_s or activity.is_behind_clock:
                 return False
         return not self.chaos.is_rebalancing and before == self._changes
 

@@ -7,6 +7,7 @@ worker gives up.
 from __future__ import annotations
 
 import asyncio
+import functools
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -19,7 +20,10 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.worker import executor, queues, retry
 from sixfold.worker.batch_processor import BatchProcessor
 from sixfold.worker.committer import Committer
+from sixfold.worker.event_time.processor import TimeOrderedProcessor
+from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.partition import OutputValidator, Partition
+from sixfold.worker.processor import Processor
 from sixfold.worker.queues import DelayedQueues
 from sixfold.worker.record_processor import RecordProcessor
 from sixfold.worker.settings import WorkerSettings
@@ -42,6 +46,7 @@ class Dispatcher:
         on_progress: Callable[[], None],
         on_change: Callable[[], None],
         journal: Journal | None = None,
+        triggers: Triggers | None = None,
     ) -> None:
         self._function = function
         self._process = process
@@ -50,12 +55,12 @@ class Dispatcher:
         self._on_change = on_change
         self._executor = executor.HandlerExecutor(function, threads_max=function.concurrency)
         self._queues = queues.QueueSet(
-            function.ordering,
+            "partition" if function.ordering == "time" else function.ordering,  # they arrive sorted
             function.concurrency,
             function.batch,
             on_batch_started=self._start_batch_window,
             on_batch_full=self._on_batch_full,
-            tables=bool(function.tables),
+            tables=bool(function.tables) or function.ordering == "time",
         )
         self._slots = [executor.WorkerSlot(number) for number in range(function.concurrency)]
         self._slow_s = settings.slow_s
@@ -66,8 +71,10 @@ class Dispatcher:
         self._idle: list[asyncio.Future[None]] = []
         self._delayed = DelayedQueues(process.clock, self._release)
         self._handler_ended = asyncio.Event()
-        processor_class = RecordProcessor if function.batch is None else BatchProcessor
-        self._processor = processor_class(
+        create_processor: Callable[..., Processor] = RecordProcessor if function.batch is None else BatchProcessor
+        if triggers is not None:
+            create_processor = functools.partial(TimeOrderedProcessor, triggers=triggers)
+        self._processor = create_processor(
             function,
             process,
             outputs=outputs,

@@ -215,7 +215,7 @@ class Fetcher:
             if not partition.paused:
                 records += partition.backlog_records
                 size += partition.backlog_bytes
-                if self._is_blocked(partition) or partition.state.rejections:
+                if self._is_blocked(partition) or partition.state.rejections or partition.is_saturated:
                     return False
         return records < self._compute_records_max() and size < self._settings.backlog_bytes_max
 
@@ -274,7 +274,7 @@ class Fetcher:
 
         It counts records or bytes, whichever gives the larger fraction. A blocked partition counts as 1.
         """
-        if self._is_blocked(partition) or partition.state.rejections:
+        if self._is_blocked(partition) or partition.state.rejections or partition.is_saturated:
             return 1.0
         return max(
             partition.backlog_records / self._compute_records_max(),

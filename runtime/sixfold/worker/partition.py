@@ -10,12 +10,12 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from sixfold import errors
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import ROW_BYTES_MAX, Cleanup, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
-from sixfold.functions import SEEN_TABLE, AnyFunction
+from sixfold.functions import PROGRESS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.row_cache import Tables
@@ -232,6 +232,13 @@ class CommitBatch:
     """Callbacks after the batch was stored."""
 
 
+class Progress(Protocol):
+    """What time order must store together with the rows of a partition number."""
+
+    def pop_writes(self, *, has_rows: bool) -> Rows:
+        """Returns its rows for the next commit. `has_rows` tells whether that commit has other rows."""
+
+
 class PartitionState:
     """Holds a worker's tables, timers and uncommitted results for one partition number.
 
@@ -257,6 +264,7 @@ class PartitionState:
         self.timers = timers.Timers()
         self.deduplicator: Deduplicator | None = None
         """Ids of handled events, for delivery "effectively-once"."""
+        self.progress: Progress | None = None
         self.partitions: list[Partition] = []
         """The partitions of this worker. The group assigns and revokes them together."""
         self.rejections = 0
@@ -326,6 +334,8 @@ class PartitionState:
         if self.deduplicator is not None and (digests := self.deduplicator.pop_writes()):
             batch.state = {**batch.state, (SEEN_TABLE, self.number): digests}
             batch.size_bytes += compute_rows_bytes(digests)
+        if self.progress is not None and (checkpoint := self.progress.pop_writes(has_rows=bool(batch.state))):
+            batch.state = {**batch.state, (PROGRESS_TABLE, self.number): checkpoint}
         for partition in self.partitions:
             if metadata := partition.encode_metadata():
                 batch.metadata[partition.tp] = metadata
@@ -527,6 +537,11 @@ class Partition:
     def position(self) -> int:
         """The offset that may be committed: all records below it are finished."""
         return self.base if self.offset_tracker.position is None else self.offset_tracker.position
+
+    @property
+    def is_saturated(self) -> bool:
+        """Whether fetching should pause because of records that wait outside the backlog."""
+        return False
 
     @property
     def has_gap(self) -> bool:

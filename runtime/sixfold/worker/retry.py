@@ -94,6 +94,7 @@ def parse_retry_record(record: Record) -> RetriedRecord:
                 key=record.key,
                 value=record.value,
                 headers=headers,
+                origin=record.origin,
             ),
             int(details["attempt"]),
             int(details.get("redrives", "0")),

@@ -111,6 +111,10 @@ class WorkerSettings:
     bus_backoff_max_s: float = 5.0
     stuck_s: float = 60.0
     """A worker that has work but makes no progress for this long is restarted (`worker.py`)."""
+    round_s: float = 0.2
+    """With `ordering="time"`: the pause between two rounds, in which a worker reads how far time may advance."""
+    buffer_bytes_max: int = 64 * 1024 * 1024
+    """With `ordering="time"`: memory for records that wait for their turn. Further ones go to a temporary file."""
     fenced_max: int = 10
     """The worker is restarted after this many commits in a row were fenced although the bus reports its partitions as
     assigned."""

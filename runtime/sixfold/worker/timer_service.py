@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import structlog
 
@@ -108,6 +108,8 @@ class TimerService:
 
         Partitions that the worker is handing over to another worker are left out.
         """
+        if self._function.ordering == "time":
+            return []  # its timers fire between its records (`event_time/triggers.py`)
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
         return [state for state in states if all(sibling.accepting for sibling in state.partitions)]
 
@@ -117,14 +119,29 @@ class TimerService:
 
     def _fire(self, now_ms: int) -> None:
         for state in self._list_states():
-            partition = next(sibling for sibling in state.partitions if sibling.accepting)
-            for key, timer in state.timers.pop_due(now_ms):
-                next_timer = None
-                if self._function.every is not None and key == TICK.encode():
-                    next_timer = self._create_tick_timer(self._function.every, max(now_ms, timer.due_ms))
-                self._add_to_commit(partition, [timer.record()], key.decode(), next_timer)
-                if self._committer.is_full:
-                    return
+            self.fire(state, now_ms)
+            if self._committer.is_full:
+                return
+
+    def fire(
+        self,
+        state: PartitionState,
+        until_ms: int,
+        stamp: Callable[[bytes, NewRecord], NewRecord] = lambda name, record: record,
+    ) -> None:
+        """Publishes the timers of `state` that are due by `until_ms`, until the next commit is full.
+
+        `stamp` gets the name and record of each timer that a handler has set, and returns the record to publish.
+        """
+        every = self._function.every
+        for key, timer in state.timers.pop_due(until_ms):
+            if every is not None and key == TICK.encode():
+                next_timer = self._create_tick_timer(every, max(clocks.now_ms(self._clock), timer.due_ms))
+                self._add_to_commit(state.partitions[0], [timer.record()], TICK, next_timer)
+            else:
+                self._add_to_commit(state.partitions[0], [stamp(key, timer.record())], key.decode(), None)
+            if self._committer.is_full:
+                return
 
     def _add_to_commit(
         self, partition: Partition, outputs: list[NewRecord], name: str, timer: timers.Timer | None

@@ -24,7 +24,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import supports_static_membership
 from sixfold.bus.base import BusUnavailableError, FencedError, Record, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
@@ -33,9 +33,14 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.dispatcher import Dispatcher
+from sixfold.worker.event_time.coordinator import TimeCoordinator
+from sixfold.worker.event_time.partition import TimeOrderedPartition
+from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
+from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.fetcher import Fetcher, FetchLock
-from sixfold.worker.merge import Merger, Submit, select_merged_topics
+from sixfold.worker.merge import Merger, select_merged_topics
+from sixfold.worker.origins import FLOOR_ROW, OriginPartition, stamp_serially
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE, DrainTimeouts, WorkerSettings
 from sixfold.worker.timer_service import TimerService
@@ -130,7 +135,9 @@ class Activity(NamedTuple):
     busy: bool
     """Whether it joins its group, runs a handler, or has records to handle or to commit."""
     due_s: tuple[float, ...]
-    """Times of the next attempts of failed records, on the process's monotonic clock."""
+    """When failed records are retried and time-ordered ones are released, on the process's monotonic clock."""
+    is_behind_clock: bool = False
+    """Whether time order has work that is due. It may wait for an upstream function, and so for that one's retry."""
 
 
 class Worker:
@@ -211,6 +218,9 @@ class Worker:
         )
         self._copartitioning = Copartitioning(function, bus, self.topics)
         self._outputs = OutputValidator(self._copartitioning, settings.result_bytes_max)
+        triggers = None
+        if function.ordering == "time":
+            triggers = Triggers(function, process, self._outputs, self._committer, self._timer_service, self.counters)
         self._dispatcher = Dispatcher(
             function,
             process,
@@ -220,17 +230,34 @@ class Worker:
             counters=self.counters,
             settings=settings,
             rng=rng or random.Random(),  # noqa: S311 (spreads retries, guards nothing)
-            on_progress=self._fetcher.notify_progress,
+            on_progress=self._on_progress,
             on_change=on_change,
             journal=journal,
+            triggers=triggers,
         )
         self._journal = journal
-        self._submit: Submit = self._dispatcher.submit
         self._merger: Merger | None = None
         if merged_topics := select_merged_topics(function, self.topics):
             self._merger = Merger(
                 function.name, merged_topics, bus, bus_clock, settings, submit=self._submit, fetcher=self._fetcher
             )
+        self._partition_class = Partition
+        self._time: TimeCoordinator | None = None
+        if triggers is not None:
+            self._partition_class = TimeOrderedPartition
+            self._time = TimeCoordinator(
+                function,
+                process,
+                triggers=triggers,
+                committer=self._committer,
+                counters=self.counters,
+                settings=settings,
+                bus_clock=bus_clock,
+                submit=self._dispatcher.submit,
+                on_change=on_change,
+            )
+        elif process.topology.forwards_origin(function.name):
+            self._partition_class = OriginPartition
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs until `stopping` is set. Then finishes running handlers, commits and leaves the group.
@@ -253,6 +280,8 @@ class Worker:
                 tasks += [fetch_task, commit_task, timer_task, *self._dispatcher.start(stopping)]
                 if self._merger is not None:
                     tasks.append(asyncio.create_task(self._merger.run(topic_specs), name=f"{self.function.name} merge"))
+                if self._time is not None:
+                    tasks += self._time.start(stopping)
                 stop_tasks: list[asyncio.Task[Any]] = [
                     asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop")
                 ]
@@ -275,6 +304,8 @@ class Worker:
             raise
         finally:
             await _cancel([*tasks, *self._dispatcher.close()])
+            if self._time is not None:
+                self._time.close()
             await self._dispatcher.wait_closed()
 
     async def _wait_for_topic_change(self) -> None:
@@ -296,7 +327,10 @@ class Worker:
         joining = self._is_assigning or (not self._joined and not self._fetcher.started)
         busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
         busy = busy or (self._merger is not None and self._merger.is_busy)
-        return Activity(busy, (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s()))
+        due_s = (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s())
+        if self._time is None:
+            return Activity(busy, due_s)
+        return Activity(busy, (*due_s, *self._time.list_due_times_s()), self._time.is_overdue)
 
     def take_snapshot(self) -> ProgressSnapshot:
         """Returns a snapshot of the worker's progress, from which the watchdog decides whether the worker is stuck."""
@@ -316,6 +350,7 @@ class Worker:
             or self._committer.is_blocked
             or self._fetcher.is_bus_unavailable
             or (self._merger is not None and self._merger.is_waiting)
+            or (self._time is not None and self._time.has_waiting_records)
             or self._dispatcher.is_waiting(self._process.clock.monotonic()),
             backlog=sum(partition.backlog_records for partition in partitions),
             has_uncommitted=not self._committer.is_idle(),
@@ -350,10 +385,12 @@ class Worker:
         self._is_assigning = True
         bases = {tp: self._consumer.position(tp) for tp in partitions}
         numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
+        metadata_by_partition = {tp: await self._consumer.metadata(tp) for tp in partitions}
+        progress_rows = await self._read_progress_rows({tp.partition for tp in partitions})
         assigned = []
         for tp, base in bases.items():
-            metadata = await self._consumer.metadata(tp)
-            partition = Partition(
+            metadata = metadata_by_partition[tp]
+            partition = self._partition_class(
                 tp, self._consumer, state=self._get_or_create_state(tp.partition), base=base, metadata=metadata
             )
             self._fetcher.partitions[tp] = partition
@@ -366,12 +403,38 @@ class Worker:
                 partition.journal_number = numbers[tp]
                 self._mark_suspects(partition, self._journal.interrupted_attempts.pop(tp, {}))
         for partition in assigned:
+            self._load_progress(partition, metadata_by_partition[partition.tp], progress_rows)
+        for partition in assigned:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                 await self._timer_service.load_partition(partition)
+                if isinstance(partition, TimeOrderedPartition) and self._time is not None:
+                    self._time.enable(partition)
         self._is_assigning = False
         self._joined = True
         self._assignments += 1
         self._log.info("partitions assigned", action="assigned", partitions=_format_partitions(partitions))
+
+    async def _read_progress_rows(self, numbers: Iterable[int]) -> dict[int, bytes | None]:
+        """Returns what time order has stored for each partition number. Omits numbers that were revoked meanwhile."""
+        rows: dict[int, bytes | None] = dict.fromkeys(numbers)
+        if self._time is None and not (self._partition_class is OriginPartition and self.function.tables):
+            return rows
+        key = FLOOR_ROW if self._time is None else CHECKPOINT_ROW
+        for number in sorted(rows):
+            try:
+                rows[number] = await self._consumer.get_row(PROGRESS_TABLE, number, key)
+            except FencedError:
+                del rows[number]
+        return rows
+
+    def _load_progress(self, partition: Partition, metadata: str, rows: Mapping[int, bytes | None]) -> None:
+        row = rows.get(partition.tp.partition)
+        if isinstance(partition, OriginPartition):
+            partition.load(self.function, self._process, metadata, row)
+        elif isinstance(partition, TimeOrderedPartition) and self._time is not None:
+            self._time.add_partition(partition, row)
+        if partition.tp.partition not in rows:
+            self._dispatcher.remove_partition(partition)
 
     def _mark_suspects(self, partition: Partition, attempts: Mapping[int, int]) -> None:
         """Marks the records that the previous process was handling when it died, so that each is retried alone.
@@ -428,12 +491,24 @@ class Worker:
             partition = self._fetcher.partitions.pop(tp, None)
             if partition is not None:
                 self._dispatcher.remove_partition(partition)
+                if self._time is not None:
+                    self._time.remove_partition(partition)
                 partition.state.partitions.remove(partition)
         self._log.info("partitions released", action="gone", partitions=_format_partitions(partitions))
+
+    def _submit(self, partition: Partition, records: Sequence[Record]) -> None:
+        self._dispatcher.submit(partition, stamp_serially(partition.state, records))
+
+    def _on_progress(self) -> None:
+        self._fetcher.notify_progress()
+        if self._time is not None:
+            self._time.wake()
 
     def _on_fetched(self, partition: Partition, records: Sequence[Record]) -> None:
         if self._merger is not None:
             self._merger.add(partition, records)
+        elif self._time is not None:
+            self._time.on_fetched()  # the partition has passed them to its sequencer
         elif records:
             self._submit(partition, records)
         if partition.state.is_dirty:  # records finished by an earlier owner, or offsets without a record

@@ -1,0 +1,289 @@
+"""Runs the rounds and the sequencers of one worker, and reports what time waits for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import structlog
+
+from sixfold import clock as clocks
+from sixfold import errors, origin
+from sixfold.bus.base import BusUnavailableError, FencedError, Record
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.telemetry.metrics import Counters
+from sixfold.worker.committer import Committer
+from sixfold.worker.event_time import rounds
+from sixfold.worker.event_time.partition import TimeOrderedPartition
+from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Round, Sequencer
+from sixfold.worker.event_time.triggers import Triggers
+from sixfold.worker.origins import OriginReader
+from sixfold.worker.partition import Partition
+from sixfold.worker.settings import WorkerSettings
+
+IDLE_AFTER_S = 5.0
+"""A function that has handled nothing for this long makes its rounds `IDLE_ROUND_FACTOR` times less often."""
+IDLE_ROUND_FACTOR = 5
+SLEEP_S_MAX = 10.0
+"""Longest sleep without reading the clock, which may be set."""
+WAITING_REPORT_S = 5.0
+"""Time counts as standing still after a round has waited this long. The log repeats it whenever the wait has doubled."""
+STRAGGLER_LOG_INTERVAL_S = 60.0
+
+
+class TimeCoordinator:
+    """Advances the time of a worker's partitions. `start` returns the tasks that do this."""
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        process: Process,
+        *,
+        triggers: Triggers,
+        committer: Committer,
+        counters: Counters,
+        settings: WorkerSettings,
+        bus_clock: clocks.Clock,
+        submit: Callable[[Partition, Sequence[Record]], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._function = function
+        self._process = process
+        self._bus = process.require_bus()
+        self._triggers = triggers
+        self._committer = committer
+        self._counters = counters
+        self._settings = settings
+        self._bus_clock = bus_clock
+        self._submit = submit
+        self._on_change = on_change
+        self._delay_ms = math.ceil(rounds.compute_delay_s(function, process.topology) * 1000)
+        self._is_awaited = process.topology.forwards_origin(function.name)
+        self._has_feedback = bool(function.feedback_topics)
+        self._upstream = rounds.UpstreamMonitor(
+            process.topology.get_upstream(function.name), self._bus, bus_clock, settings.round_s, self._report_waiting
+        )
+        self._sequencers: dict[int, Sequencer] = {}
+        self._step_requested = asyncio.Event()
+        self._work_changed = asyncio.Event()
+        self._log = structlog.get_logger().bind(function=function.name)
+        self._active_s = bus_clock.monotonic()
+        """When records were last released."""
+        self._round_started_s = 0.0
+        self._log_after_s = WAITING_REPORT_S
+        self._straggler_logged_s = -STRAGGLER_LOG_INTERVAL_S
+
+    def start(self, stopping: asyncio.Event) -> list[asyncio.Task[Any]]:
+        """Starts and returns the tasks. They run until they are cancelled; one that ends has failed."""
+        name = self._function.name
+        return [
+            asyncio.create_task(self._run_rounds(), name=f"{name} rounds"),
+            asyncio.create_task(self._run_sequencers(stopping), name=f"{name} sequencers"),
+        ]
+
+    def close(self) -> None:
+        """Drops the waiting records."""
+        self._counters.waiting_for = ""
+        while self._sequencers:
+            _, sequencer = self._sequencers.popitem()
+            sequencer.buffer.close()
+
+    def add_partition(self, partition: TimeOrderedPartition, row: bytes | None) -> None:
+        """Sets a newly assigned partition to its checkpoint, the stored `row`. Its time advances after `enable`."""
+        state = partition.state
+        sequencer = state.progress if isinstance(state.progress, Sequencer) else Sequencer(state, self._count_straggler)
+        checkpoint = sequencer.load(row).get(partition.tp.topic)
+        floor_us, read = (0, 0) if checkpoint is None else (checkpoint.floor_us, checkpoint.read)
+        partition.attach(sequencer, OriginReader(self._function, self._process, partition.tp.topic, floor_us), read)
+        sequencer.partitions[partition.tp.topic] = partition
+        sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition
+        state.progress = sequencer
+
+    def enable(self, partition: TimeOrderedPartition) -> None:
+        """Lets the time of a new partition advance. Its timers must be loaded."""
+        if partition.owned:
+            self._sequencers[partition.state.number] = partition.sequencer
+            self.wake()
+
+    def remove_partition(self, partition: Partition) -> None:
+        """Drops the waiting records of a revoked partition, and of the others with its number."""
+        sequencer = partition.state.progress
+        if isinstance(sequencer, Sequencer):
+            sequencer.buffer.close()
+            if self._sequencers.get(partition.state.number) is sequencer:
+                del self._sequencers[partition.state.number]
+
+    def wake(self) -> None:
+        """Looks for records to release. Call this after records were handled."""
+        self._step_requested.set()
+
+    def on_fetched(self) -> None:
+        """Looks for records to release, and moves the largest buffer to a file if all together are too large."""
+        self.wake()
+        buffers = [sequencer.buffer for sequencer in self._sequencers.values()]
+        if sum(buffer.memory_bytes for buffer in buffers) > self._settings.buffer_bytes_max:
+            max(buffers, key=lambda buffer: buffer.memory_bytes).spill()
+
+    @property
+    def has_waiting_records(self) -> bool:
+        """Whether fetched records wait for time to advance, and none waits for the handler."""
+        sequencers = self._sequencers.values()
+        has_buffered = any(sequencer.buffer.first_key is not None for sequencer in sequencers)
+        return has_buffered and not any(sequencer.backlog_records for sequencer in sequencers)
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the clock allows records, windows or timers that are not done yet."""
+        mark_ms = self._read_mark_ms()
+        for sequencer in self._sequencers.values():
+            times = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms())
+            is_unknown = len(sequencer.windows_due_ms) < len(self._function.windows)
+            if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times):
+                return True
+        return False
+
+    def list_due_times_s(self) -> list[float]:
+        """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
+        mark_ms, now_s = self._read_mark_ms(), self._process.clock.monotonic()
+        times = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
+        return [
+            now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times if time_ms is not None and time_ms > mark_ms
+        ]
+
+    def _read_mark_ms(self) -> int:
+        return clocks.now_ms(self._process.clock) - self._delay_ms
+
+    def _find_needed_mark_ms(self) -> int | None:
+        """Returns the earliest mark that would let a partition continue; None if none waits for a round."""
+        needed: list[int] = []
+        for sequencer in self._sequencers.values():
+            if sequencer.round is None:
+                times = [sequencer.find_first_record_ms(), sequencer.find_next_due_ms()]
+                if self._is_awaited:
+                    times.append(0)  # a downstream function needs the frontier, also without records
+                needed += [max(time_ms, sequencer.mark_ms + 1) for time_ms in times if time_ms is not None]
+        return min(needed, default=None)
+
+    async def _run_rounds(self) -> None:
+        while True:
+            self._work_changed.clear()
+            needed_ms, mark_ms = self._find_needed_mark_ms(), self._read_mark_ms()
+            if needed_ms is None or needed_ms > mark_ms:
+                await self._sleep(SLEEP_S_MAX if needed_ms is None else (needed_ms - mark_ms) / 1000)
+                continue
+            with contextlib.suppress(BusUnavailableError):  # the fetcher logs it
+                await self._run_round(mark_ms)
+            is_idle = self._bus_clock.monotonic() - self._active_s > IDLE_AFTER_S and not self.has_waiting_records
+            await self._bus_clock.sleep(self._settings.round_s * (IDLE_ROUND_FACTOR if is_idle else 1))
+
+    async def _sleep(self, wait_s: float) -> None:
+        """Waits until `wait_s` have passed on the process's clock, or until there is other work."""
+        clock = self._process.clock
+        due_s = clock.monotonic() + min(wait_s, SLEEP_S_MAX)
+
+        async def wake_when_due() -> None:
+            await clock.sleep(due_s - clock.monotonic())
+            self._work_changed.set()
+
+        alarm = asyncio.create_task(wake_when_due(), name=f"{self._function.name} next round")
+        try:
+            await self._work_changed.wait()
+        finally:
+            alarm.cancel()
+
+    async def _run_round(self, mark_ms: int) -> None:
+        """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
+        self._round_started_s = self._bus_clock.monotonic()
+        await self._upstream.wait_for(mark_ms)
+        if self._counters.waiting_for:
+            self._log.info("time advances again", action="time.resumed")
+        self._counters.waiting_for, self._log_after_s = "", WAITING_REPORT_S
+        sequencers = [sequencer for sequencer in self._sequencers.values() if sequencer.round is None]
+        partitions = [partition.tp for sequencer in sequencers for partition in sequencer.partitions.values()]
+        ends = await rounds.fetch_ends(self._bus, partitions)
+        for sequencer in sequencers:
+            if sequencer.round is None and all(partition.tp in ends for partition in sequencer.partitions.values()):
+                sequencer.round = Round(mark_ms, ends)
+        self.wake()
+
+    def _report_waiting(self, obstacle: str) -> None:
+        waiting_s = self._bus_clock.monotonic() - self._round_started_s
+        if waiting_s >= WAITING_REPORT_S:
+            self._counters.waiting_for = obstacle
+        if waiting_s >= self._log_after_s:
+            self._log_after_s *= 2
+            self._log.warning(
+                f"time stands still: waiting for {obstacle}; check that this function runs",
+                action="time.waiting",
+                waiting_s=round(waiting_s),
+            )
+
+    def _count_straggler(self, record: Record) -> None:
+        self._counters.stragglers += 1
+        now_s = self._bus_clock.monotonic()
+        if now_s - self._straggler_logged_s >= STRAGGLER_LOG_INTERVAL_S:
+            self._straggler_logged_s = now_s
+            self._log.warning(
+                "an event arrived after later ones and is handled out of order; raise delay_s, correct the producer's "
+                "clock, or import history before the function first starts",
+                action="time.straggler",
+                record=f"{record.topic}:{record.partition}:{record.offset}",
+                origin=clocks.format_ms(origin.get_time_us(record.origin) // 1000),
+                stragglers=self._counters.stragglers,
+            )
+
+    async def _run_sequencers(self, stopping: asyncio.Event) -> None:
+        failures = 0
+        while True:
+            await self._step_requested.wait()
+            self._step_requested.clear()
+            try:
+                for sequencer in list(self._sequencers.values()):
+                    if sequencer.is_accepting and not stopping.is_set():
+                        await self._step(sequencer)
+                failures = 0
+            except (BusUnavailableError, FencedError, errors.TemporaryError) as error:
+                failures += 1
+                if failures == 2:
+                    self._log.warning("cannot advance time; will be retried", action="time.retry", reason=str(error))
+                await self._bus_clock.sleep(self._settings.compute_bus_delay_s(failures))
+                self.wake()
+            self._work_changed.set()
+            await asyncio.sleep(0)
+
+    async def _step(self, sequencer: Sequencer) -> None:
+        """Does the next thing for one partition number: releases records, or does what is due before the next one."""
+        if sequencer.backlog_records:
+            # The processor does what is due between released records. But a timer for the function itself must come
+            # back before the next record is released.
+            if sequencer.backlog_records < RELEASED_RECORDS and not self._has_feedback:
+                self._release(sequencer, sequencer.compute_limit())
+            return
+        if sequencer.has_unread_feedback:
+            await self._committer.flush(sequencer.state.partitions)
+            sequencer.restart_round(
+                await rounds.fetch_ends(self._bus, [partition.tp for partition in sequencer.partitions.values()])
+            )
+        due_ms = await self._triggers.find_next_due_ms(sequencer)
+        if not sequencer.is_accepting:
+            return
+        limit, first_key = sequencer.compute_limit(), sequencer.buffer.first_key
+        horizon = limit if first_key is None else min(limit, first_key)
+        if due_ms is not None and origin.format_time(due_ms * 1000) <= horizon:
+            await self._triggers.fire(sequencer, due_ms)
+            self.wake()
+        elif horizon < limit:
+            self._release(sequencer, limit)
+        elif sequencer.advance(limit) and self._is_awaited:
+            sequencer.state.partitions[0].is_note_outdated = True
+            self._committer.add(sequencer.state.partitions[0], 0, records=0)
+        self._on_change()
+
+    def _release(self, sequencer: Sequencer, limit: bytes) -> None:
+        for partition, records in sequencer.release(limit, 1 if self._has_feedback else RELEASED_RECORDS):
+            self._active_s = self._bus_clock.monotonic()
+            self._submit(partition, records)

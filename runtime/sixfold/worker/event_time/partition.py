@@ -1,0 +1,161 @@
+"""One input partition of a time-ordered function: which of its records wait, and which offset may be committed.
+
+Records are not handled in the order of their offsets, and millions may wait. So single records are not tracked. The
+frontier is the sort key up to which the partition number is handled. Below the offset `read`, every record up to the
+frontier is handled. From `read` on, such a record is a straggler that has not been handled yet.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from sixfold import origin
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Record
+from sixfold.worker.event_time.buffer import Entry
+from sixfold.worker.origins import OriginReader
+from sixfold.worker.partition import Partition, estimate_backlog_bytes
+
+if TYPE_CHECKING:
+    from sixfold.worker.event_time.sequencer import Sequencer
+
+WAITING_RECORDS_MAX = 5_000
+"""Fetching pauses at this many waiting records of a partition, unless they cannot be sorted without further ones."""
+
+
+class PartitionCheckpoint(msgspec.Struct, frozen=True, array_like=True):
+    """Where the next owner continues in one input partition."""
+
+    offset: int
+    """All records below it are handled."""
+    floor_us: int
+    """The floor before the record at `offset`."""
+    read: int
+    """Below this offset, all records up to the frontier are handled."""
+
+
+class _Chunk(NamedTuple):
+    """The records of one fetch."""
+
+    first_offset: int
+    end_offset: int
+    floor_us: int
+    """The floor before its first record."""
+    highest_key: bytes
+
+
+def build_sort_key(record: Record) -> bytes:
+    """Returns the record's origin, made unique by its position. Copies of an event have the same origin."""
+    return b"%b\0%b\0%019d" % (record.origin, record.topic.encode(), record.offset)
+
+
+class TimeOrderedPartition(Partition):
+    """Passes fetched records to the `Sequencer` of its number, instead of to the handler. Call `attach` first.
+
+    Only the records that the sequencer has released count as backlog.
+    """
+
+    __slots__ = ("_chunks", "_last_key", "_origins", "_stored_read", "_stragglers", "_waiting_count", "sequencer")
+
+    def attach(self, sequencer: Sequencer, origins: OriginReader, read: int) -> None:
+        """Connects the partition to its sequencer. `read` is that of the stored checkpoint."""
+        self.sequencer = sequencer
+        self.next_offset = self.base
+        self._origins = origins
+        self._stored_read = read
+        self._last_key = b""
+        self._chunks: deque[_Chunk] = deque()
+        self._stragglers: deque[int] = deque()
+        """Offsets of the stragglers that are not handled yet."""
+        self._waiting_count = 0
+
+    def track(self, records: Sequence[Record]) -> Sequence[Record]:
+        """Adds fetched records to the sequencer, and returns them all. None of them may be handled yet."""
+        new_records = [record for record in records if record.offset >= self.next_offset]
+        if not new_records:
+            return new_records
+        sequencer, floor_us = self.sequencer, self._origins.floor_us
+        entries: list[Entry] = []
+        highest_key = key = b""
+        for record in map(self._origins.stamp, new_records):
+            key = build_sort_key(record)
+            if key > sequencer.released:
+                entries.append((key, record))
+                highest_key = max(highest_key, key)
+            elif record.offset >= self._stored_read:
+                entries.append((sequencer.admit_straggler(record), record))
+                self._stragglers.append(record.offset)
+        self._last_key = key
+        self._waiting_count += len(entries)
+        self.next_offset = new_records[-1].offset + 1
+        self._chunks.append(_Chunk(new_records[0].offset, self.next_offset, floor_us, highest_key))
+        if len(entries) < len(new_records):  # an earlier owner has handled the others
+            self.offset_advanced = sequencer.has_changed = True
+        sequencer.add(entries)
+        return new_records
+
+    def read_to(self, offset: int) -> None:
+        if offset > self.next_offset:
+            self.next_offset = offset
+            self.offset_advanced = True
+
+    def find_limit(self, end: int) -> bytes | None:
+        """Returns a key that all unread records below the offset `end` reach; None if there are no such records."""
+        if self.next_offset >= end:
+            return None
+        return self._last_key + b"\0" if self._origins.is_sorted else b""
+
+    @property
+    def is_saturated(self) -> bool:
+        if len(self._stragglers) >= WAITING_RECORDS_MAX:
+            return True
+        if self._waiting_count < WAITING_RECORDS_MAX:
+            return False
+        return self._origins.is_sorted or not self.sequencer.is_reading(self)
+
+    def release(self, records: Sequence[Record]) -> None:
+        """Counts `records`, which go to the handler now, as backlog."""
+        self.backlog_records += len(records)
+        self.backlog_bytes += sum(map(estimate_backlog_bytes, records))
+
+    def complete(self, record: Record) -> None:
+        self.backlog_records -= 1
+        self.backlog_bytes -= estimate_backlog_bytes(record)
+        self._waiting_count -= 1
+        if self._stragglers and self._stragglers[0] == record.offset:
+            self._stragglers.popleft()
+        if self.attempts and self.attempts.pop(record.offset, 0):
+            self.suspects.discard(record.offset)
+        self.offset_advanced = True
+        self.sequencer.complete(build_sort_key(record))
+
+    def fills_gap(self, record: Record, attempt: int) -> bool:
+        """Always False. The checkpoint tells the next owner exactly which records are handled."""
+        return False
+
+    def build_checkpoint(self) -> PartitionCheckpoint:
+        """Returns where the next owner would continue."""
+        read = self._stragglers[0] if self._stragglers else self.next_offset
+        chunks = self._chunks
+        while chunks and chunks[0].highest_key <= self.sequencer.frontier and chunks[0].end_offset <= read:
+            chunks.popleft()
+        offset, floor_us = (
+            (chunks[0].first_offset, chunks[0].floor_us) if chunks else (self.next_offset, self._origins.floor_us)
+        )
+        return PartitionCheckpoint(offset, floor_us, max(read, self._stored_read))
+
+    @property
+    def position(self) -> int:
+        return self.build_checkpoint().offset
+
+    def encode_metadata(self) -> str:
+        """Returns the frontier's time, for which downstream functions wait, and the failed attempts."""
+        texts = (
+            offset_metadata.encode_time(offset_metadata.FRONTIER_PREFIX, origin.get_time_us(self.sequencer.frontier)),
+            offset_metadata.encode_attempts(self.position, self.attempts),
+        )
+        return ";".join(filter(None, texts))

@@ -1,0 +1,41 @@
+"""The record loop of a time-ordered function: before each record, it closes the windows and fires the timers that are due."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sixfold import errors, origin
+from sixfold.bus.base import BusError
+from sixfold.effects import Effects
+from sixfold.worker.event_time.partition import TimeOrderedPartition
+from sixfold.worker.event_time.triggers import Triggers
+from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.processor import Results
+from sixfold.worker.queues import QueuedRecord
+from sixfold.worker.record_processor import RecordProcessor
+
+
+class TimeOrderedProcessor(RecordProcessor):
+    """Calls a handler with records that a `Sequencer` has sorted."""
+
+    def __init__(self, *arguments: Any, triggers: Triggers, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._triggers = triggers
+
+    async def _handle(
+        self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
+    ) -> Results:
+        assert isinstance(item.partition, TimeOrderedPartition)
+        sequencer = item.partition.sequencer
+        time_ms = origin.get_time_us(item.record.origin) // 1000
+        try:
+            while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
+                if not item.partition.accepting or self.stopped():
+                    raise errors.TemporaryError("the worker releases the partition")
+                await self._triggers.fire(sequencer, due_ms)
+        except BusError as error:  # this is no fault of the record, so it must cost no attempt
+            raise errors.TemporaryError(f"cannot read the windows that are due: {error}") from error
+        results = await super()._handle(slot, item, effects, digest, self._monotonic())
+        for table, _ in results.rows:
+            sequencer.windows_due_ms.pop(table, None)
+        return results

@@ -1,0 +1,166 @@
+"""Sorts the records of one partition number by origin, and decides when each may be handled.
+
+A round (`rounds.py`) gives a mark and end offsets: every record with an origin before the mark is below these offsets.
+Once they are read, the records before the mark are released in order. Windows close and timers fire between them, at
+their due times. A record that arrives after later ones were released is a straggler, and is released next.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from sixfold import origin
+from sixfold.bus.base import Record, Rows, TopicPartition
+from sixfold.worker.event_time.buffer import Entry, SortBuffer
+from sixfold.worker.event_time.partition import PartitionCheckpoint, TimeOrderedPartition
+from sixfold.worker.partition import PartitionState
+
+RELEASED_RECORDS = 250
+"""Records that are released at once, and the backlog below which further ones are."""
+RELEASED_BYTES = 1024 * 1024
+CHECKPOINT_ROW = b"checkpoint"
+_START = origin.format_time(0)
+
+
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
+    """How far a partition number is handled. It is stored as a row, together with the rows that it describes."""
+
+    frontier: bytes
+    partitions: dict[str, PartitionCheckpoint]
+    """By topic."""
+
+
+class Round(NamedTuple):
+    """A mark, and the end offsets below which all records with an earlier origin are."""
+
+    mark_ms: int
+    ends: Mapping[TopicPartition, int]
+
+
+class Sequencer:
+    """The waiting records of one partition number, and how far its time has advanced."""
+
+    def __init__(self, state: PartitionState, on_straggler: Callable[[Record], None]) -> None:
+        self.state = state
+        self.partitions: dict[str, TimeOrderedPartition] = {}
+        """By topic."""
+        self.buffer = SortBuffer()
+        self.frontier = _START
+        """Everything up to this sort key is handled, except stragglers."""
+        self.released = _START
+        """Everything up to this sort key is handled or was passed to the handler's queue, except stragglers."""
+        self.has_changed = False
+        """Whether the checkpoint must be stored with the next commit."""
+        self.mark_ms = 0
+        """The mark of the last round whose records are all read."""
+        self.round: Round | None = None
+        """The round whose records are being read."""
+        self.windows_due_ms: dict[str, int | None] = {}
+        """When the next window is due, by table. A table is missing after it was written."""
+        self.has_unread_feedback = False
+        """Whether timers have published events to the function itself, and the end offsets were not read since."""
+        self._on_straggler = on_straggler
+        self._straggler_numbers = itertools.count()
+
+    def load(self, row: bytes | None) -> Mapping[str, PartitionCheckpoint]:
+        """Continues at the stored checkpoint `row`, and returns its entries by topic.
+
+        If an offset was moved back, or a topic was created again, the function starts again without a frontier.
+        """
+        if row is None:
+            return {}
+        checkpoint = msgspec.msgpack.decode(row, type=Checkpoint)
+        for partition in self.state.partitions:
+            stored = checkpoint.partitions.get(partition.tp.topic)
+            if stored is not None and partition.base < stored.offset:
+                return {}
+        self.frontier = max(self.frontier, checkpoint.frontier)
+        self.released = max(self.released, self.frontier)
+        return checkpoint.partitions
+
+    def pop_writes(self, *, has_rows: bool) -> Rows:
+        """Returns the checkpoint as a row, unless only the clock has moved since the last one."""
+        if not (self.has_changed or has_rows):
+            return {}
+        self.has_changed = False
+        entries = {topic: partition.build_checkpoint() for topic, partition in self.partitions.items()}
+        return {CHECKPOINT_ROW: msgspec.msgpack.encode(Checkpoint(self.frontier, entries))}
+
+    @property
+    def is_accepting(self) -> bool:
+        """Whether the worker owns all partitions of this number, and is not releasing them."""
+        siblings = self.state.partitions
+        return len(siblings) == len(self.partitions) > 0 and all(partition.accepting for partition in siblings)
+
+    @property
+    def backlog_records(self) -> int:
+        """Number of released, unfinished records."""
+        return sum(partition.backlog_records for partition in self.partitions.values())
+
+    def add(self, entries: Sequence[Entry]) -> None:
+        """Adds fetched records."""
+        self.buffer.add(entries)
+
+    def admit_straggler(self, record: Record) -> bytes:
+        """Reports a straggler. Returns a sort key after those of earlier stragglers and before all other records."""
+        self._on_straggler(record)
+        return b"\0%019d" % next(self._straggler_numbers)
+
+    def is_reading(self, partition: TimeOrderedPartition) -> bool:
+        """Whether the current round waits for unread records of `partition`."""
+        return self.round is not None and partition.next_offset < self.round.ends[partition.tp]
+
+    def compute_limit(self) -> bytes:
+        """Returns the sort key below which all records are read. Ends the round if it waits for no further record."""
+        if self.round is not None:
+            mark = origin.format_time(self.round.mark_ms * 1000)
+            limits = [partition.find_limit(self.round.ends[partition.tp]) for partition in self.partitions.values()]
+            limit = min([mark, *(limit for limit in limits if limit is not None)])
+            if limit < mark:
+                return max(limit, origin.format_time(self.mark_ms * 1000))
+            self.mark_ms, self.round = max(self.mark_ms, self.round.mark_ms), None
+        return origin.format_time(self.mark_ms * 1000)
+
+    def restart_round(self, ends: Mapping[TopicPartition, int]) -> None:
+        """Releases nothing further until `ends` are read. They include the events of the function's own timers."""
+        mark_ms = self.mark_ms if self.round is None else max(self.mark_ms, self.round.mark_ms)
+        self.mark_ms, self.round, self.has_unread_feedback = 0, Round(mark_ms, ends), False
+
+    def release(self, limit: bytes, count: int) -> list[tuple[TimeOrderedPartition, list[Record]]]:
+        """Removes up to `count` records below `limit` from the buffer. Returns them in order, in runs by partition."""
+        entries = self.buffer.pop_before(limit, count, RELEASED_BYTES)
+        if entries:
+            self.released = max(self.released, entries[-1][0])
+        runs = []
+        for topic, run in itertools.groupby((record for _, record in entries), lambda record: record.topic):
+            partition, records = self.partitions[topic], list(run)
+            partition.release(records)
+            runs.append((partition, records))
+        return runs
+
+    def complete(self, key: bytes) -> None:
+        """Notes that the record with this sort key was handled."""
+        self.frontier = max(self.frontier, key)
+        self.has_changed = True
+
+    def advance(self, key: bytes) -> bool:
+        """Moves the frontier to `key`, before which nothing waits. Returns whether it has moved."""
+        if key <= self.frontier:
+            return False
+        self.frontier = key
+        self.released = max(self.released, key)
+        return True
+
+    def find_next_due_ms(self) -> int | None:
+        """Returns when the next window or timer is due. `windows_due_ms` must be complete."""
+        times = [due_ms for due_ms in (*self.windows_due_ms.values(), self.state.timers.next_ms) if due_ms is not None]
+        return min(times, default=None)
+
+    def find_first_record_ms(self) -> int | None:
+        """Returns the earliest mark at which a waiting record is released; None if none waits for a mark."""
+        key = self.buffer.first_key
+        return None if key is None or key < _START else origin.get_time_us(key) // 1000 + 1

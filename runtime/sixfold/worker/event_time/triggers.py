@@ -1,0 +1,130 @@
+"""Closes the windows and fires the timers of a time-ordered function, one due time after another."""
+
+from __future__ import annotations
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import encryption, errors, origin, tracebacks
+from sixfold.bus.base import BusError, NewRecord, Record
+from sixfold.context import Context
+from sixfold.effects import Effects
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.state import windows
+from sixfold.telemetry.metrics import Counters
+from sixfold.worker.committer import Committer
+from sixfold.worker.event_time.sequencer import Sequencer
+from sixfold.worker.partition import OutputValidator
+from sixfold.worker.timer_service import TimerService
+
+WINDOWS_PER_STEP = 100
+"""Windows that are closed at once. Their results must fit in one commit."""
+
+
+class WindowResultError(errors.DeclarationError):
+    """The result of a window cannot be computed or stored. The window stays open until the code is fixed."""
+
+
+class Triggers:
+    """Does what is due at a time, and adds the results to the next commit."""
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        process: Process,
+        outputs: OutputValidator,
+        committer: Committer,
+        timer_service: TimerService,
+        counters: Counters,
+    ) -> None:
+        self._function = function
+        self._process = process
+        self._outputs = outputs
+        self._committer = committer
+        self._timer_service = timer_service
+        self._counters = counters
+        self._encrypts_output = encryption.emits_encrypted_fields(function)
+
+    async def find_next_due_ms(self, sequencer: Sequencer) -> int | None:
+        """Returns when the next window or timer is due. No handler of the partition may run. Raises BusError."""
+        state = sequencer.state
+        for spec in self._function.windows:
+            if spec.name not in sequencer.windows_due_ms:
+                table = windows.open_table(spec, state.number, state.tables)
+                sequencer.windows_due_ms[spec.name] = await windows.find_next_due_ms(spec, table)
+        return sequencer.find_next_due_ms()
+
+    async def fire(self, sequencer: Sequencer, due_ms: int) -> None:
+        """Closes some of the windows that are due at `due_ms`, or else fires the timers. Repeat it until none is left.
+
+        Raises BusError and TemporaryError, which change nothing, and WindowResultError.
+        """
+        sequencer.advance(origin.format_time(due_ms * 1000))
+        for spec in sorted(self._function.windows, key=lambda spec: spec.name):
+            if sequencer.windows_due_ms[spec.name] == due_ms:
+                await self._close_windows(sequencer, spec, due_ms)
+                break
+        else:
+            self._timer_service.fire(
+                sequencer.state, due_ms, lambda name, record: self._stamp(sequencer, due_ms, name, record)
+            )
+        await self._committer.wait_for_capacity()
+
+    def _stamp(self, sequencer: Sequencer, due_ms: int, name: bytes, record: NewRecord) -> NewRecord:
+        """Returns the record of a timer with its origin, if a time-ordered function reads that."""
+        function = self._function
+        is_feedback = record.topic in function.feedback_topics
+        sequencer.has_unread_feedback |= is_feedback
+        if not (is_feedback or self._process.topology.forwards_origin(function.name)):
+            return record
+        header = origin.HEADER, origin.create_for_timer(due_ms, function.name, name, sequencer.state.number)
+        return msgspec.structs.replace(record, headers=[*record.headers, header])
+
+    async def _close_windows(self, sequencer: Sequencer, spec: windows.Spec, due_ms: int) -> None:
+        state = sequencer.state
+        table = windows.open_table(spec, state.number, state.tables)
+        try:
+            outputs: list[NewRecord] = []
+            for window in await windows.close_due(spec, table, due_ms, WINDOWS_PER_STEP):
+                outputs += await self._encode_result(spec, window, due_ms, sequencer)
+            rows = {(spec.name, state.number): table.writes()}
+            size_bytes = self._outputs.measure(self._function, outputs, rows)
+        except (BusError, errors.TemporaryError, errors.DeclarationError):
+            raise
+        except Exception as error:
+            location = tracebacks.locate_user_code(error)
+            raise WindowResultError(
+                f"{self._function.name}: cannot close a window of {spec.name!r} in partition {state.number}: "
+                f"{type(error).__name__}: {error}{f' ({location})' if location else ''}; fix its result="
+            ) from error
+        if not state.owned:
+            return
+        del sequencer.windows_due_ms[spec.name]
+        state.add_outputs(outputs, rows, size_bytes)
+        self._counters.emitted += len(outputs)
+        self._committer.add(state.partitions[0], size_bytes, records=0)
+
+    async def _encode_result(
+        self, spec: windows.Spec, window: windows.ClosedWindow, due_ms: int, sequencer: Sequencer
+    ) -> list[NewRecord]:
+        """Returns the result of a window as a record. The window stands in for the event that a handler would get."""
+        result = None if spec.result is None else spec.result(window)
+        if result is None:
+            return []
+        number = sequencer.state.number
+        cause = Record(
+            topic=spec.name,
+            partition=number,
+            offset=-1,
+            timestamp_ms=clocks.now_ms(self._process.clock),
+            key=window.key.encode(),
+            value=None,
+            headers=[("ce_id", f"{spec.name}/{number}/{window.start_ms}/{window.key}".encode())],
+            origin=origin.create_for_window(due_ms, self._function.name, spec.name, window.end_ms, window.key, number),
+        )
+        effects = Effects(self._function, cause, self._process, sequencer.state.tables)
+        Context(effects).emit(result)
+        if self._encrypts_output:
+            await effects.encrypt()
+        return effects.encode_outputs()

@@ -1,0 +1,172 @@
+"""Gives each fetched record its origin (`origin.py`), in functions that order by time or that such a function awaits.
+
+A record inherits the origin in its header only if an awaited function wrote it. Any other record is an outside record.
+Its time is at least that of the outside record before it in the partition. This time is the partition's floor. So
+offsets decide the order within a partition, whatever the producers' clocks say. The floor is committed with the offset.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+import msgspec
+import structlog
+
+from sixfold import clock as clocks
+from sixfold import origin
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Record, Rows, TopicPartition
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.worker.partition import Partition, PartitionState
+from sixfold_events import cloudevents
+
+FUTURE_WARNING_S = 10.0
+"""A record is logged if it is dated this much later than the clock."""
+FLOOR_ROW = b"floor"
+
+
+class OriginReader:
+    """Computes the origins of one partition's records. Pass them in the order of their offsets."""
+
+    def __init__(self, function: AnyFunction, process: Process, topic: str, floor_us: int) -> None:
+        self.floor_us = floor_us
+        """The latest time of an outside record so far."""
+        self._function = function
+        self._clock = process.clock
+        self._writers = {name.encode() for name in process.topology.get_writers(function.name, topic)}
+        self._timer_hop = origin.format_timer_hop(function.name) if topic in function.feedback_topics else None
+        self._accepts_history = topic != function.retry_topic
+        self._warned_us = floor_us
+
+    @property
+    def is_sorted(self) -> bool:
+        """Whether origins ascend with offsets, because all records are outside records."""
+        return not self._writers and self._timer_hop is None
+
+    def stamp(self, record: Record) -> Record:
+        """Returns `record` with its origin."""
+        headers = dict(record.headers)
+        inherited = headers.get(origin.HEADER)
+        if inherited is not None and self._is_accepted(inherited, record):
+            return msgspec.structs.replace(record, origin=inherited)
+        imported = headers.get(origin.TIME_HEADER) if self._accepts_history else None
+        time_us = None if imported is None else origin.parse_time_us(imported, record.timestamp_ms)
+        if time_us is None:
+            time_us = cloudevents.get_time_us(record.headers, record.timestamp_ms)
+        if time_us > self.floor_us:
+            self.floor_us = time_us
+            if time_us > self._warned_us:
+                self._warn_if_future(record)
+        return msgspec.structs.replace(
+            record, origin=origin.create(self.floor_us, record.topic, record.partition, record.offset)
+        )
+
+    def _is_accepted(self, header: bytes, record: Record) -> bool:
+        writer = origin.parse_writer(header, record.timestamp_ms)
+        if writer is None:
+            return False
+        return writer in self._writers or (self._timer_hop is not None and header.endswith(self._timer_hop))
+
+    def _warn_if_future(self, record: Record) -> None:
+        margin_us = round(FUTURE_WARNING_S * 1_000_000)
+        limit_us = clocks.now_ms(self._clock) * 1000 + margin_us
+        if self.floor_us <= limit_us:
+            self._warned_us = limit_us
+            return
+        self._warned_us = self.floor_us + margin_us
+        structlog.get_logger().warning(
+            "a record is dated in the future, so time-ordered functions hold it and the later records of its "
+            "partition until then; correct the producer's clock",
+            action="time.future",
+            function=self._function.name,
+            record=f"{record.topic}:{record.partition}:{record.offset}",
+            ahead_s=round((self.floor_us - limit_us) / 1_000_000 + FUTURE_WARNING_S),
+        )
+
+
+class OriginPartition(Partition):
+    """A partition of an ordinary function whose emitted events carry origins. Call `load` before `track`."""
+
+    __slots__ = ("_committed_floor_us", "_floors", "_origins", "_serial")
+
+    def load(self, function: AnyFunction, process: Process, metadata: str, row: bytes | None) -> None:
+        """Continues with the floor of the previous owner, from the offset's `metadata` and the row `FLOOR_ROW`."""
+        self._committed_floor_us = offset_metadata.decode_time(offset_metadata.FLOOR_PREFIX, metadata)
+        self._origins = OriginReader(function, process, self.tp.topic, self._committed_floor_us)
+        self._floors: deque[tuple[int, int]] = deque()
+        """Offsets of uncommitted records that raised the floor, each with the new floor."""
+        self._serial: SerialOrigins | None = None
+        if function.tables:
+            if not isinstance(self.state.progress, SerialOrigins):
+                self.state.progress = SerialOrigins(function.name, self.state.number)
+            self._serial = self.state.progress
+            self._serial.add_partition(self.tp, self.base, max(self._committed_floor_us, int(row or 0)))
+
+    def track(self, records: Sequence[Record]) -> Sequence[Record]:
+        stamped = []
+        for record in records:
+            if record.offset >= self.next_offset:
+                floor_us = self._origins.floor_us
+                stamped.append(self._origins.stamp(record))
+                if self._serial is None and self._origins.floor_us != floor_us:
+                    self._floors.append((record.offset, self._origins.floor_us))
+        return super().track(stamped)
+
+    def complete(self, record: Record) -> None:
+        if self._serial is not None:
+            self._serial.complete(record)
+        super().complete(record)
+
+    def encode_metadata(self) -> str:
+        while self._floors and self._floors[0][0] < self.position:
+            _, self._committed_floor_us = self._floors.popleft()
+        floor_us = self._committed_floor_us if self._serial is None else self._serial.completed_floor_us
+        floor = offset_metadata.encode_time(offset_metadata.FLOOR_PREFIX, floor_us)
+        return ";".join(filter(None, (floor, super().encode_metadata())))
+
+
+class SerialOrigins:
+    """Makes the origins of a partition number ascend in the order of handling, for an ordinary function with tables.
+
+    Its outputs depend on that order. With inherited origins, a reader could sort the balances 10, 15 to 15, 10.
+    """
+
+    def __init__(self, function: str, number: int) -> None:
+        self.completed_floor_us = 0
+        """The time of the last handled record."""
+        self._function = function
+        self._number = number
+        self._floor_us = 0
+        self._next_offsets: dict[str, int] = {}
+
+    def add_partition(self, tp: TopicPartition, base: int, floor_us: int) -> None:
+        """Adds a newly assigned partition, which is read from the offset `base`."""
+        self.completed_floor_us = max(self.completed_floor_us, floor_us)
+        self._floor_us = max(self._floor_us, self.completed_floor_us)
+        self._next_offsets[tp.topic] = base
+
+    def stamp(self, record: Record) -> Record:
+        """Returns `record` with an origin that is later than all earlier ones."""
+        self._floor_us = max(self._floor_us, origin.get_time_us(record.origin))
+        self._next_offsets[record.topic] = record.offset + 1
+        sequence = sum(self._next_offsets.values())
+        return msgspec.structs.replace(
+            record, origin=origin.create(self._floor_us, self._function, self._number, sequence)
+        )
+
+    def complete(self, record: Record) -> None:
+        """Notes that `record` was handled."""
+        self.completed_floor_us = max(self.completed_floor_us, origin.get_time_us(record.origin))
+
+    def pop_writes(self, *, has_rows: bool) -> Rows:
+        """Returns the floor as a row if other rows are committed. On Kafka, rows can outlive the offset's metadata."""
+        return {FLOOR_ROW: b"%d" % self.completed_floor_us} if has_rows else {}
+
+
+def stamp_serially(state: PartitionState, records: Sequence[Record]) -> Sequence[Record]:
+    """Returns `records`, which are handled next, with the origins of `SerialOrigins` if their function needs those."""
+    if not isinstance(state.progress, SerialOrigins):
+        return records
+    return [state.progress.stamp(record) for record in records]

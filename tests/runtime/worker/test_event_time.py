@@ -1,0 +1,241 @@
+"""`ordering="time"` in examples. The generated test of event time covers crashes, rebalances and clocks."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import operator
+import random
+
+import pytest
+from structlog.testing import capture_logs
+
+from sixfold import Context, Tumbling, errors, function, origin
+from sixfold.bus.base import Record
+from sixfold.functions import Batch, FunctionDefinitionError, Retry
+from sixfold.state.windows import ClosedWindow
+from sixfold.testing import Harness
+from sixfold.testing.harness import LIMITS
+from sixfold.worker.event_time import partition
+from sixfold.worker.event_time.buffer import SortBuffer
+from sixfold.worker.event_time.triggers import WindowResultError
+from sixfold_events import Event
+
+HISTORY = datetime.datetime(2013, 1, 1, tzinfo=datetime.UTC)
+HISTORY_MS = round(HISTORY.timestamp() * 1000)
+HOUR_MS = 3_600_000
+
+
+class Purchase(Event, topic="timed.purchase", key="customer"):
+    customer: str
+    region: str
+    at_ms: int
+    cents: int
+
+
+class RegionalPurchase(Event, topic="timed.regional", key="region"):
+    region: str
+    at_ms: int
+    cents: int
+
+
+class HourTotal(Event, topic="timed.total", key="region"):
+    region: str
+    start_ms: int
+    cents: int
+
+
+def to_total(window: ClosedWindow) -> HourTotal:
+    return HourTotal(region=window.key, start_ms=window.start_ms, cents=window.value)
+
+
+HOURS = Tumbling(name="hours", size_s=3600, grace_s=60, initial=0, add=operator.add, result=to_total)
+
+
+@function(on=Purchase, emits=RegionalPurchase)
+async def rekey(purchase: Purchase, ctx: Context) -> None:
+    ctx.emit(RegionalPurchase(region=purchase.region, at_ms=purchase.at_ms, cents=purchase.cents))
+
+
+@function(on=RegionalPurchase, windows=HOURS, emits=HourTotal)
+async def total(purchase: RegionalPurchase, ctx: Context) -> None:
+    await ctx.window(HOURS).add(purchase.region, purchase.at_ms, purchase.cents)
+
+
+@pytest.mark.parametrize("buffer_bytes_max", [LIMITS.buffer_bytes_max, 10_000], ids=["in memory", "in a file"])
+async def test_a_backfill_through_a_change_of_key_fills_every_window(
+    buffer_bytes_max: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(partition, "WAITING_RECORDS_MAX", 50)  # so that fetching pauses
+    rng = random.Random(5)
+    purchases = [
+        Purchase(
+            customer=f"c{rng.randrange(50)}", region=f"r{rng.randrange(4)}", at_ms=HISTORY_MS + n * 90_000, cents=n
+        )
+        for n in range(1500)
+    ]
+    expected: dict[tuple[str, int], int] = {}
+    for purchase in purchases:
+        window = purchase.region, purchase.at_ms - purchase.at_ms % HOUR_MS
+        expected[window] = expected.get(window, 0) + purchase.cents
+    limits = dataclasses.replace(LIMITS, buffer_bytes_max=buffer_bytes_max)
+    async with Harness(rekey, total, limits=limits) as harness:
+        await harness.stop()
+        for purchase in purchases:
+            await harness.publish(purchase, origin=datetime.datetime.fromtimestamp(purchase.at_ms / 1000, datetime.UTC))
+        harness.start()
+        await harness.until_idle()
+        totals = await harness.emitted(HourTotal)
+    assert sorted((t.region, t.start_ms, t.cents) for t in totals) == sorted((*w, c) for w, c in expected.items())
+
+
+async def test_a_window_closes_without_a_further_event_and_a_late_event_is_a_dead_letter() -> None:
+    async with Harness(rekey, total) as harness:
+        now_ms = round(harness.clock.now() * 1000)
+        await harness.publish(Purchase(customer="ada", region="north", at_ms=now_ms, cents=5))
+        await harness.publish(Purchase(customer="bob", region="north", at_ms=now_ms + 1000 * HOUR_MS, cents=1))
+        await harness.until_idle()
+        await harness.publish(Purchase(customer="ada", region="north", at_ms=now_ms, cents=7))
+        await harness.advance(3600)
+        assert await harness.emitted(HourTotal) == []
+        await harness.advance(60)
+        assert await harness.emitted(HourTotal) == [HourTotal(region="north", start_ms=now_ms, cents=12)]
+        await harness.publish(Purchase(customer="ada", region="north", at_ms=now_ms, cents=9))
+        await harness.until_idle()
+        (letter,) = await harness.dead_letters(total)
+        assert letter.error_type.endswith("LateEventError")
+
+
+class Placed(Event, topic="timed.placed", key="order"):
+    order: str
+
+
+class Paid(Event, topic="timed.paid", key="order"):
+    order: str
+
+
+class Expired(Event, topic="timed.expired", key="order"):
+    order: str
+
+
+@function(on=[Placed, Paid, Expired], emits=Expired, tables="states", ordering="time")
+async def track(event: Placed | Paid | Expired, ctx: Context) -> None:
+    states = ctx.table("states")
+    if isinstance(event, Placed):
+        ctx.schedule(datetime.timedelta(minutes=10), Expired(order=event.order))
+    elif await states.get(event.order) is None:
+        states.put(event.order, type(event).__name__)
+
+
+async def test_in_a_replay_a_timer_for_the_function_itself_comes_before_later_events() -> None:
+    minutes_until_paid = {f"o{number}": 5 + number % 3 * 4 for number in range(18)}
+    history: list[tuple[int, Event]] = []
+    for start, (order, minutes) in enumerate(minutes_until_paid.items()):
+        history += [(start, Placed(order=order)), (start + minutes, Paid(order=order))]
+    async with Harness(track) as harness:
+        await harness.stop()
+        for minute, event in sorted(history, key=operator.itemgetter(0)):
+            await harness.publish(event, origin=HISTORY + datetime.timedelta(minutes=minute))
+        harness.start()
+        await harness.until_idle()
+        assert await harness.table(track, "states") == {
+            order: "Paid" if minutes < 10 else "Expired" for order, minutes in minutes_until_paid.items()
+        }
+        assert harness.worker(track).counters.stragglers == 0
+
+
+async def test_a_straggler_is_handled_counted_and_logged() -> None:
+    with capture_logs() as logs:
+        async with Harness(track) as harness:
+            await harness.publish(Paid(order="1"))
+            await harness.until_idle()
+            await harness.publish(Placed(order="1"), origin=HISTORY)
+            await harness.until_idle()
+            assert await harness.emitted(Expired) == [Expired(order="1")]
+            assert harness.worker(track).counters.stragglers >= 1
+    assert [line["origin"] for line in logs if line.get("action") == "time.straggler"] == ["2013-01-01T00:00:00Z"]
+
+
+async def test_a_record_from_the_future_is_logged_and_held_until_its_time() -> None:
+    with capture_logs() as logs:
+        async with Harness(track) as harness:
+            due = datetime.datetime.fromtimestamp(harness.clock.now() + 600, datetime.UTC)
+            await harness.publish(Paid(order="1"), origin=due)
+            await harness.until_idle()
+            assert harness.clock.now() > due.timestamp()
+            assert await harness.table(track, "states") == {"1": "Paid"}
+    assert [line["ahead_s"] for line in logs if line.get("action") == "time.future"] == [600]
+
+
+async def test_a_failing_result_stops_the_function_and_keeps_the_window() -> None:
+    broken_hours = dataclasses.replace(HOURS, result=lambda window: window.value / 0)
+
+    @function(on=RegionalPurchase, windows=broken_hours, emits=HourTotal, name=total.name)
+    async def broken(purchase: RegionalPurchase, ctx: Context) -> None:
+        await ctx.window(broken_hours).add(purchase.region, purchase.at_ms, purchase.cents)
+
+    async with Harness(broken) as harness:
+        await harness.publish(RegionalPurchase(region="north", at_ms=round(harness.clock.now() * 1000), cents=5))
+        await harness.until_idle()
+        with pytest.raises(WindowResultError, match="ZeroDivisionError"):
+            await harness.advance(4000)
+        assert any(b"north" in key for key in await harness.table_rows(broken, "hours"))
+
+
+@pytest.mark.parametrize(
+    "moment",
+    [datetime.datetime(2013, 1, 1), datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC)],  # noqa: DTZ001
+)
+async def test_an_origin_needs_a_zone_and_must_not_lie_in_the_future(moment: datetime.datetime) -> None:
+    async with Harness(track) as harness:
+        with pytest.raises(errors.UsageError, match="origin="):
+            await harness.publish(Paid(order="1"), origin=moment)
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        b"",
+        b"rekey 000000",
+        b"x" * 17 + b" a rekey 000000",
+        origin.add_hop(origin.create(10**16, "a", 0, 0), "rekey", 0),
+    ],
+)
+def test_a_damaged_or_far_future_origin_has_no_writer(header: bytes) -> None:
+    assert origin.parse_writer(origin.add_hop(origin.create(5, "a", 0, 0), "rekey", 0), HISTORY_MS) == b"rekey"
+    assert origin.parse_writer(header, HISTORY_MS) is None
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"ordering": "time", "batch": Batch()}, "cannot take batches"),
+        ({"ordering": "time", "retry": Retry(mode="topic")}, "in_place"),
+        ({"ordering": "time", "delay_s": -1}, "expected 0 to 3600"),
+        ({"delay_s": 5}, 'delay_s needs ordering="time"'),
+    ],
+)
+def test_options_that_contradict_time_order_are_rejected(options: dict[str, object], message: str) -> None:
+    with pytest.raises(FunctionDefinitionError, match=message):
+        function(on=Paid, **options)(track.handler)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
+    rng, buffer = random.Random(seed), SortBuffer()
+    expected: dict[bytes, Record] = {}
+    for step in range(60):
+        offsets = range(step * 10, step * 10 + rng.randrange(6))
+        entries = [
+            (b"%03d %d" % (rng.randrange(999), offset), Record("t", 0, offset, 0, None, b"v", [("h", None)]))
+            for offset in offsets
+        ]
+        buffer.add(entries)
+        expected.update(entries)
+        if rng.random() < 0.1:
+            buffer.spill()
+        limit, count = b"%03d" % rng.randrange(999), rng.randint(1, 8)
+        first_keys = sorted(key for key in expected if key < limit)[:count]
+        assert buffer.pop_before(limit, count, 10**6) == [(key, expected.pop(key)) for key in first_keys]
+        assert buffer.first_key == min(expected, default=None)
+    buffer.close()
