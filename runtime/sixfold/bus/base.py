@@ -33,7 +33,8 @@ Commit. `Consumer.commit` appends records, stores state and commits offsets.
   write. On Kafka, an atomic commit for several partitions is rejected once one of them has a new owner.
 
 Limits. `record_bytes_max` is 1 MiB minus overhead by default, as on Kafka. Key, value and headers count. A row of state
-may have `ROW_BYTES_MAX`. A larger row raises `RecordTooLargeError`, and nothing of the commit is stored.
+may have `ROW_BYTES_MAX`. A larger row raises `RecordTooLargeError`, and nothing of the commit is stored. A
+timestamp that is more than one hour ahead raises `BusRejectedError`.
 
 Invalid calls. What Kafka would reject raises `UsageError` on every back end before anything is stored (`validation.py`
 has the rules): invalid names, partitions that do not exist, negative offsets, a record without a key for a compacted

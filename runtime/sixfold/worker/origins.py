@@ -25,6 +25,7 @@ from sixfold_events import cloudevents
 FUTURE_WARNING_S = 10.0
 """A record is logged if it is dated this much later than the clock."""
 FLOOR_ROW = b"floor"
+_FUNCTION_SOURCE = b"/functions/"
 
 
 class OriginReader:
@@ -39,6 +40,9 @@ class OriginReader:
         self._timer_hop = origin.format_timer_hop(function.name) if topic in function.feedback_topics else None
         self._accepts_history = topic != function.retry_topic
         self._warned_us = floor_us
+        self._topology = process.topology
+        self._checked_source: bytes | None = None
+        self._has_reported_source = False
 
     @property
     def is_sorted(self) -> bool:
@@ -51,6 +55,8 @@ class OriginReader:
         inherited = headers.get(origin.HEADER)
         if inherited is not None and self._is_accepted(inherited, record):
             return msgspec.structs.replace(record, origin=inherited)
+        if (source := headers.get("ce_source")) != self._checked_source:
+            self._check_source(source, record)
         imported = headers.get(origin.TIME_HEADER) if self._accepts_history else None
         time_us = None if imported is None else origin.parse_time_us(imported, record.timestamp_ms)
         if time_us is None:
@@ -68,6 +74,28 @@ class OriginReader:
         if writer is None:
             return False
         return writer in self._writers or (self._timer_hop is not None and header.endswith(self._timer_hop))
+
+    def _check_source(self, source: bytes | None, record: Record) -> None:
+        """Logs once if a function wrote an outside record although it is no part of a cycle."""
+        self._checked_source = source
+        if self._has_reported_source or source is None or not source.startswith(_FUNCTION_SOURCE):
+            return
+        writer = source.removeprefix(_FUNCTION_SOURCE)
+        name = writer.decode(errors="replace")
+        if writer in self._writers:
+            cause = "it comes from a timer, or was written before the application had a time-ordered function"
+        elif name not in self._topology.functions and name != self._function.name:
+            cause = "its function is not in this application; if it belongs there, put both into one App"
+        else:
+            return
+        self._has_reported_source = True
+        structlog.get_logger().warning(
+            f"an event of a function has no usable origin, so it is ordered by the time of writing: {cause}",
+            action="time.outside",
+            function=self._function.name,
+            writer=name[:100],
+            record=f"{record.topic}:{record.partition}:{record.offset}",
+        )
 
     def _warn_if_future(self, record: Record) -> None:
         margin_us = round(FUTURE_WARNING_S * 1_000_000)

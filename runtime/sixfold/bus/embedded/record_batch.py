@@ -8,7 +8,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.base import Cleanup, Header, NewRecord, Position, Record, TopicPartition
+from sixfold.bus.base import BusRejectedError, Cleanup, Header, NewRecord, Position, Record, TopicPartition
 from sixfold.bus.embedded import protocol
 
 # A payload is `[offsets, [[key, value, timestamp_ms, headers], …]]`. After an append, offsets are contiguous and
@@ -100,6 +100,10 @@ class _OpenBatch:
         self.newest = 0
 
 
+TIMESTAMP_AHEAD_MS_MAX = 3_600_000
+"""Kafka 4's default for `message.timestamp.after.max.ms`. A time-ordered function waits for a future timestamp."""
+
+
 class BatchBuilder:
     """Groups the records of one write request into batches, by partition and up to a maximum size."""
 
@@ -115,7 +119,7 @@ class BatchBuilder:
         """Encodes `records` and groups them into batches by partition.
 
         `select_partition` returns the partition of a record for a given partition count. Raises UsageError,
-        RecordTooLargeError or UnknownTopicError for a record that cannot be stored.
+        RecordTooLargeError, BusRejectedError or UnknownTopicError for a record that cannot be stored.
         """
         self._count = len(records)
         self._batches: list[_OpenBatch] = []
@@ -146,6 +150,8 @@ class BatchBuilder:
             if record_bytes > batch.largest:
                 batch.largest = record_bytes
             if timestamp_ms > batch.newest:
+                if timestamp_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX:
+                    raise _future_timestamp_error(record.topic, timestamp_ms, now_ms)
                 batch.newest = timestamp_ms
 
     def to_batches(self) -> list[protocol.Batch]:
@@ -173,6 +179,13 @@ class BatchBuilder:
                 # Takes half the time of Position(topic, number, offset), which would be half of the loop's time.
                 positions[index] = _new_tuple(Position, (topic, partition_index, offset))
         return positions
+
+
+def _future_timestamp_error(topic: str, timestamp_ms: int, now_ms: int) -> BusRejectedError:
+    return BusRejectedError(
+        f"a record for {topic} has the timestamp {timestamp_ms}, expected at most one hour after the current time, "
+        f"{now_ms}; correct the producer's clock, or put the date into a field of the event"
+    )
 
 
 _NO_POSITION = Position("", 0, 0)

@@ -11,9 +11,19 @@ import pytest
 from tests.support import naming, waiting
 from tests.support.records import create_topic, publish_numbers, read_records, values
 
-from sixfold import errors
+from sixfold import clock, errors
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST, LATEST, Bus, FencedError, NewRecord, Record, Start, TopicPartition
+from sixfold.bus.base import (
+    EARLIEST,
+    LATEST,
+    Bus,
+    BusRejectedError,
+    FencedError,
+    NewRecord,
+    Record,
+    Start,
+    TopicPartition,
+)
 from sixfold.clock import SystemClock
 from sixfold.gateway.oldest_records import OldestRecordTimes
 
@@ -274,3 +284,11 @@ async def test_an_idle_consumer_does_not_grow_memory(bus: Bus, names: naming.Nam
         for _ in range(60):
             assert await consumer.fetch(wait_s=0.002) == {}
         assert count_futures() < before + 20
+
+
+async def test_a_timestamp_more_than_an_hour_ahead_is_rejected(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"), 1)
+    now_ms = clock.now_ms(SystemClock())
+    await bus.publish([NewRecord(topic, b"soon", partition=0, timestamp_ms=now_ms + 3_000_000)])
+    with pytest.raises(BusRejectedError, match=r"(?i)timestamp"):
+        await bus.publish([NewRecord(topic, b"too late", partition=0, timestamp_ms=now_ms + 4_000_000)])
