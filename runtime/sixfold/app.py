@@ -38,22 +38,25 @@ class App:
                 )
 
     @contextlib.asynccontextmanager
-    async def client(self, bus_url: str = "embedded:", *, data_dir: Path | None = None) -> AsyncIterator[Client]:
-        """Opens a client that publishes events to the app's functions and requests replies::
+    async def client(self, bus_url: str | None = None, *, data_dir: Path | None = None) -> AsyncIterator[Client]:
+        """Opens a client that publishes events, requests replies and reads tables::
 
             async with app.client() as client:
                 accepted = await client.request(OrderPlaced(order_id="o-1", amount_cents=1999), timeout_s=5)
 
-        `data_dir` is the system's data directory, by default `./.sixfold`. Raises the errors of `open_bus`.
+        The defaults are those of the command line. `data_dir` is SIXFOLD_DATA_DIR or `./.sixfold`. `bus_url` is
+        SIXFOLD_BUS, the bus of the system in that directory, or the embedded log. Raises the errors of `open_bus`.
         """
         from sixfold import encryption
         from sixfold.bus import open_bus
+        from sixfold.files import system_file
         from sixfold.process import Process
         from sixfold.request_reply import Client
         from sixfold.schema_registry.resolver import open_schemas
 
         classes = [cls for function in self.functions for cls in (*function.on, *function.emits, *function.replies)]
-        registry, directory = TypeRegistry([*classes, RequestFailed]), data_dir or Path(".sixfold")
+        registry = TypeRegistry([*classes, RequestFailed])
+        directory, bus_url = system_file.locate(data_dir, bus_url)
         async with open_bus(bus_url, data_dir=directory) as bus:
             process = Process(name=f"client-of-{self.name}", data_dir=directory, registry=registry, bus=bus)
             try:
@@ -70,7 +73,7 @@ class App:
                 await process.resources.close()
 
     async def request(
-        self, event: Event, timeout_s: float = 30.0, *, bus_url: str = "embedded:", data_dir: Path | None = None
+        self, event: Event, timeout_s: float = 30.0, *, bus_url: str | None = None, data_dir: Path | None = None
     ) -> Event:
         """Publishes `event` and returns the reply of a function.
 

@@ -37,8 +37,8 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-DATA_DIR = Path(".sixfold")
-BUS_URL = "embedded:"
+DATA_DIR = system_file.DATA_DIR
+BUS_URL = system_file.BUS_URL
 
 
 def _on_only_option(ctx: typer.Context, only: str | None) -> str | None:
@@ -78,10 +78,7 @@ def resolve_settings(data_dir: Path | None, bus_url: str | None, apps: Sequence[
 
     For an option that is None, uses the running system's value or the default.
     """
-    directory = (data_dir or DATA_DIR).absolute()
-    if bus_url is None:
-        system = system_file.read(directory)
-        bus_url = system.bus_url if system else BUS_URL
+    directory, bus_url = system_file.locate(data_dir, bus_url)
     return Settings(directory, bus_url, tuple(apps))
 
 

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import msgspec
 
+DATA_DIR = Path(".sixfold")
+BUS_URL = "embedded:"
 FILE = "system.json"
 GATEWAY_FILE = "gateway.json"
 RESTORING_FILE = "restoring"
@@ -71,6 +73,21 @@ def read_if_running(data_dir: Path) -> System | None:
         except PermissionError:  # it runs as another user
             pass
     return recorded
+
+
+def locate(data_dir: Path | None, bus_url: str | None) -> tuple[Path, str]:
+    """Returns the absolute data directory and the bus URL that a command or a client uses.
+
+    Without an argument, the directory is SIXFOLD_DATA_DIR or else `./.sixfold`. The bus is SIXFOLD_BUS, that of the
+    system in the directory, or else the embedded log.
+    """
+    directory = Path(data_dir or os.environ.get("SIXFOLD_DATA_DIR") or DATA_DIR).absolute()
+    if bus_url is None:
+        bus_url = os.environ.get("SIXFOLD_BUS") or None
+    if bus_url is None:
+        system = read(directory)
+        bus_url = system.bus_url if system else BUS_URL
+    return directory, bus_url
 
 
 def read_gateway_url(data_dir: Path) -> str | None:
