@@ -13,7 +13,7 @@ import contextlib
 import datetime
 import random
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 import structlog
 
@@ -28,7 +28,12 @@ from sixfold_events.types.system import RequestFailed
 
 if TYPE_CHECKING:
     from sixfold import encryption
+    from sixfold.functions import AnyFunction
     from sixfold.schema_registry.resolver import SchemaResolver
+    from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows
+    from sixfold.state.windows import Spec
+
+T = TypeVar("T")
 
 HEADER = "sixfold_replyto"
 """Header of a request: the partition of `topics.REPLIES` that its client reads."""
@@ -75,7 +80,7 @@ class RequestTimeoutError(errors.SixfoldError, TimeoutError):
 
 
 class Client:
-    """Publishes events and sends requests. Use it as an async context manager."""
+    """Publishes events, sends requests and reads the state of functions. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -160,6 +165,34 @@ class Client:
         if isinstance(reply, RequestFailed):
             raise RequestFailedError(f"{reply.function} failed: {reply.error_type}: {reply.message}")
         return reply if self._encryptor is None else await self._encryptor.decrypt(reply)
+
+    @overload
+    def table(
+        self, function: AnyFunction, name: str, value_type: type[T], *, partition: int | None = None
+    ) -> ReadOnlyTable[T]: ...
+
+    @overload
+    def table(
+        self, function: AnyFunction, name: str, value_type: object = ..., *, partition: int | None = None
+    ) -> ReadOnlyTable[Any]: ...
+
+    def table(
+        self, function: AnyFunction, name: str, value_type: object = Any, *, partition: int | None = None
+    ) -> ReadOnlyTable[Any]:
+        """Opens a table of `function` for reading its committed rows. The function need not run.
+
+        Values have the type that `tables={name: TYPE}` declares, or else `value_type`. A shared table needs `partition`.
+        On Kafka, the first read copies a partition to the data directory. Raises UsageError for an undeclared table.
+        """
+        from sixfold.state import queries
+
+        return queries.open_table(self._bus, self._clock, function, name, value_type, partition)
+
+    def window(self, function: AnyFunction, spec: Spec, *, partition: int | None = None) -> ReadOnlyWindows:
+        """Opens the windows `spec` of `function` for reading the open ones, as `table` does for rows."""
+        from sixfold.state import queries
+
+        return queries.open_windows(self._bus, self._clock, function, spec, partition)
 
     async def _read(self, started: asyncio.Future[None]) -> None:
         partition = TopicPartition(topics.REPLIES.name, self._partition)

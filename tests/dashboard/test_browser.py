@@ -96,6 +96,14 @@ async def test_six_frequent_tasks_that_read_take_three_clicks(visit: Visit) -> N
     await visit.scene.sixfold("start", "volume.storage.c2")
 
 
+async def test_a_row_is_found_by_its_key(visit: Visit) -> None:
+    await visit.task("ship", "Tables and timers", shows='"spent_cents": 165800')
+    await visit.browser.run("document.querySelector('[name=prefix]').value = 'no & body'")
+    await visit.browser.click("Find")
+    await visit.browser.wait_for_text("No key begins with this text.")
+    assert await visit.browser.run("document.querySelector('[name=prefix]').value") == "no & body"
+
+
 async def test_an_open_page_shows_new_events_as_text(visit: Visit) -> None:
     await visit.task("Topics", "order.placed", shows="Last events")
     await visit.scene.order((MARKUP, MARKUP, -1))

@@ -51,6 +51,8 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
 
         await wait_for_page(f"functions?name={name}", topic, "review.wanted", "unwelcome", "Events per second")
         await wait_for_page(f"functions?name={name}&tab=state", '{"visits": 7}', "tomorrow")
+        await wait_for_page(f"functions?name={name}&tab=state&prefix=ad", '{"visits": 7}')
+        await wait_for_page(f"functions?name={name}&tab=state&prefix=b", "'rows': []")
         await wait_for_page("overview", name, "1 could not be handled")
         page = f"functions?name={name}&tab=dead-letters"
         click = {"action": find_actions(await wait_for_page(page, "not this one"))["Redrive"]}

@@ -63,7 +63,11 @@ class Partition:
             self.stored.rows.update(table.writes())
 
     async def list_open(self, key: str | None = None) -> list[OpenWindow]:
-        return await windows.list_open(self.spec, windows.open_table(self.spec, 0, self.stored), key)
+        table = windows.open_table(self.spec, 0, self.stored)
+        if key is not None:
+            return await windows.list_open(self.spec, table, key)
+        open_windows = await windows.scan_open(self.spec, table, "", None)
+        return sorted(open_windows, key=lambda window: (window.key, window.start_ms))
 
 
 class Model:

@@ -62,6 +62,10 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """What its event time waits for, such as an upstream function and a partition; empty while time advances."""
     stragglers: int = 0
     """Events that it handled out of order, because they reached the log too late."""
+    shared_tables: list[str] = msgspec.field(default_factory=list)
+    """Those of `tables` of which each partition has its own copy."""
+    windows: list[str] = msgspec.field(default_factory=list)
+    """Those of `tables` that store windows."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -460,11 +460,30 @@ class Bus(Protocol):
         Tables also work without this call, but their partition count is not stored then.
         """
 
-    async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        """Returns up to `rows_max` committed rows of a table's partition, sorted by key.
+    async def count_table_partitions(self, group: str, table: str) -> int:
+        """Returns the number of partitions of a group's table; 0 if the group has not created it yet."""
 
-        The consumers of `group` are not affected. Only a limited amount is read: on the embedded bus the first rows, on
-        Kafka the rows that were written last.
+    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+        """Returns a committed row of a group's table; None if the row, the partition or the table does not exist.
+
+        The result reflects every commit that returned before this call. The group need not have members, and its
+        members are not affected. On Kafka, the bus keeps a copy of the partition in its data directory, and updates it
+        in each call. So the first call reads the whole partition.
+        """
+
+    async def read_rows(
+        self,
+        group: str,
+        table: str,
+        partition: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int | None = None,
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns the first `limit` committed rows with keys from `start` to before `end`, sorted by key.
+
+        The guarantees are those of `read_row`, for each row. The result is no snapshot.
         """
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:

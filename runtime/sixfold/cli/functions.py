@@ -176,8 +176,11 @@ def functions(
     return Result(entries, views)
 
 
-async def read_latest_reports(process: Process) -> dict[str, list[FunctionReport]]:
-    """Returns, by function name, the latest metrics report from each process that runs the function."""
+async def read_latest_reports(process: Process, *, include_ended: bool = False) -> dict[str, list[FunctionReport]]:
+    """Returns, by function name, the latest metrics report from each process that runs the function, oldest first.
+
+    With `include_ended`, also returns the last reports of processes that have ended.
+    """
     bus, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
     if topic not in await bus.topics() or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
@@ -192,9 +195,11 @@ async def read_latest_reports(process: Process) -> dict[str, list[FunctionReport
     registry = TypeRegistry([ProcessMetricsReported])  # takes long to import what it needs
     await reader.read_once(bus, registry, topic, add)
     since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
-    live_reports = [report for report in newest.values() if not report.stopped and report.reported_at_ms >= since_ms]
     by_name: dict[str, list[FunctionReport]] = {}
-    for report in live_reports:
+    for report in sorted(newest.values(), key=lambda report: report.reported_at_ms):
+        has_ended = report.stopped or report.reported_at_ms < since_ms
+        if has_ended and not include_ended:
+            continue
         for function in report.functions:
             by_name.setdefault(function.function, []).append(function)
     return by_name

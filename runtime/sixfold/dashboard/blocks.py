@@ -149,6 +149,15 @@ class Note(_Tagged):
     tone: Tone = ""
 
 
+class Search(_Tagged):
+    """A text field with a button. The button opens the page `link`, with the typed text as the query's `parameter`."""
+
+    label: str
+    link: Link
+    parameter: str
+    text: str = ""
+
+
 class Step(msgspec.Struct, omit_defaults=True):
     """One step in a progress diagram (`Stages`), such as an action of a pipeline, with its status."""
 
@@ -220,7 +229,7 @@ class Chart(_Tagged):
     values: Sequence[float]
 
 
-Block: TypeAlias = Tiles | DescriptionList | Table | Text | Note | Stages | Quorum | Graph | Chart
+Block: TypeAlias = Tiles | DescriptionList | Table | Text | Note | Search | Stages | Quorum | Graph | Chart
 
 
 def text(title: str, content: str | bytes, style: Literal["code", "log", "diff"]) -> Text:

@@ -18,9 +18,8 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import capability, errors
-from sixfold import clock as clocks
 from sixfold.bus.base import Record, TopicSpec
-from sixfold.dashboard import blocks, records
+from sixfold.dashboard import blocks, records, state
 from sixfold.dashboard.blocks import (
     Block,
     Cell,
@@ -37,13 +36,12 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
-from sixfold.functions import TIMERS_TABLE, AnyFunction
+from sixfold.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
-from sixfold.state import rows as state_rows
-from sixfold.state import timers
+from sixfold.state import queries
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
 from sixfold.worker import dead_letters
@@ -73,7 +71,7 @@ class FunctionEntry(NamedTuple):
     status: FunctionStatus
     consumes: tuple[str, ...]
     emits: tuple[str, ...]
-    tables: tuple[str, ...]
+    tables: Mapping[str, queries.TableInfo]
 
 
 class SystemSnapshot(NamedTuple):
@@ -148,7 +146,8 @@ class Inventory:
             if function := catalog.functions.get(status.name):
                 consumes = function.resolve_sources(topics) if function.topic_patterns else function.topics
                 emits = tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
-                entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, function.tables)
+                tables = queries.describe_declared(function)
+                entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, tables)
             elif report := reports.get(status.name):
                 entries[status.name] = _to_function_entry(report, status)
         return SystemSnapshot(entries, topics, await records.read_sizes(self._process, topics))
@@ -173,7 +172,7 @@ def _to_function_entry(report: FunctionReport, status: FunctionStatus) -> Functi
     topics = tuple(topic for topic in report.topics if topic != f"{report.function}.retry")
     function = dead_letters.create_placeholder(report.function, topics, report.dead_letter_topic or None)
     owner = "lambda" if report.function == _INVOKER else YOURS
-    return FunctionEntry(function, owner, status, topics, tuple(report.emits), tuple(report.tables))
+    return FunctionEntry(function, owner, status, topics, tuple(report.emits), queries.describe_reported(report))
 
 
 async def read_inventory(view: View) -> tuple[Inventory, SystemSnapshot]:
@@ -189,7 +188,7 @@ GRAPH_FUNCTIONS_MAX = 16
 NOTICES_MAX = 20
 """Maximum number of notices from each panel."""
 ROWS_MAX = 200
-"""Maximum number of table rows or log lines that are shown."""
+"""Maximum number of log lines that are shown."""
 _LOG_LINES_READ = 2_000
 _NOTICES_S = 15.0
 _LOG_COLUMNS = ("timestamp", "process", "level", "event", "pid", "action")
@@ -403,9 +402,7 @@ async def _show_function(
     if tab == "dead-letters":
         page_blocks.append(await _build_letters_table(view, entry.function))
     elif tab == "state":
-        page_blocks += await _render_state(
-            view, entry, 1 + max((partition.partition for partition in partitions), default=0)
-        )
+        page_blocks += await state.render(view, status.name, entry.tables, is_searchable=entry.owner == YOURS)
     elif tab == "logs":
         lines = [
             line
@@ -419,36 +416,6 @@ async def _show_function(
         page_blocks.append(await records.build_events_table(process, partitions))
     tabs = [_link_to_function(status.name, name, text) for name, text in _TABS.items()]
     return Page(status.name, page_blocks, blocks.status(status.status), [link("Functions", "functions")], tabs)
-
-
-async def _render_state(view: View, entry: FunctionEntry, partitions: int) -> list[Block]:
-    async def read_rows(table: str) -> list[tuple[int, str, bytes]]:
-        bus, share = view.process.require_bus(), max(1, ROWS_MAX // partitions)
-        samples = [
-            await bus.sample_rows(entry.function.name, table, partition, share) for partition in range(partitions)
-        ]
-        return [
-            (partition, key[:200].decode(errors="backslashreplace"), value)
-            for partition, sample in enumerate(samples)
-            for key, value in state_rows.list_visible(sample, clocks.now_ms(view.process.clock))
-        ]
-
-    page_blocks: list[Block] = []
-    for name in entry.tables:
-        cells = [(key, records.format_row(value), partition) for partition, key, value in await read_rows(name)]
-        page_blocks.append(Table(f"Table {name}", ("Key", "Value", "Partition"), cells, "No rows."))
-    due = sorted(
-        ((timers.decode(value), key) for _, key, value in await read_rows(TIMERS_TABLE)), key=lambda x: x[0].due_ms
-    )
-    timer_rows = []
-    for timer, key in due:
-        record = Record(timer.topic, 0, 0, 0, timer.key, timer.value, timer.headers)
-        data = records.format_data(await records.record_to_json(view.process, record))
-        timer_rows.append(
-            (Time(timer.due_ms), key.removeprefix(timers.NAMED_PREFIX), _link_to_topic(timer.topic), data)
-        )
-    page_blocks.append(Table("Timers", ("Due", "Name", "Topic", "Data"), timer_rows, "No timer is set."))
-    return [*page_blocks, Note(f"Of each partition, at most {max(1, ROWS_MAX // partitions)} rows are shown.")]
 
 
 async def _list_function_notices(view: View) -> list[Sequence[Cell]]:

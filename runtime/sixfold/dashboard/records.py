@@ -108,14 +108,6 @@ def format_data(event: Mapping[str, Any]) -> Code:
     return Code(f"cannot decode: {event['decodeerror']}" if "decodeerror" in event else "tombstone")
 
 
-def format_row(value: bytes) -> Code:
-    """Formats the MessagePack value of a table row as JSON for a page, or as hex digits if that fails."""
-    try:
-        return format_code(msgspec.msgpack.decode(value))
-    except (msgspec.DecodeError, TypeError, RecursionError):  # JSON has fewer types of keys than MessagePack
-        return Code(value[: VALUE_CHARS_MAX // 2].hex())
-
-
 async def build_events_table(process: Process, partitions: Sequence[TopicPartition]) -> Table:
     """Returns a dashboard table with the newest events in `partitions`."""
     rows = []

@@ -14,8 +14,8 @@ time follows the latest `at_ms`, continues with the clock, and never passes the 
 reaches its end plus `grace_s`. A new lead applies from the next millisecond, so the events of one millisecond never
 make each other late. Nothing here reads a clock, so a replay gives the same windows.
 
-Handlers use `Window`. The worker uses `open_table`, `find_next_due_ms` and `close_due`. Other readers use `list_open`.
-The table has these rows:
+Handlers use `Window`. The worker uses `open_table`, `find_next_due_ms` and `close_due`. Other readers use `list_open`
+and `scan_open`. The table has these rows:
 
     progress                the times of the partition; see `_Progress`
     window/KEY/START/END    the aggregate of an open window
@@ -339,9 +339,6 @@ class _Rows:
         except RowValueError as error:
             raise RowValueError(f"{error}. Sliding declares the type of its values with input_type=") from error
 
-    async def scan_sliding_keys(self, spec: Sliding) -> list[str]:
-        return [row.removeprefix(_VALUES) for row, _ in await self._open(_build_values_type(spec)).scan(_VALUES)]
-
     def put_due(self, row: str, end_ms: int, progress: _Progress) -> None:
         """Adds `row` to the index, so that `close_due` visits it after `end_ms`."""
         self._open(Any).put(_format_due_row(row, end_ms), None)
@@ -501,24 +498,46 @@ def open_table(spec: Spec, partition: int, reader: TableReader) -> Table[Any]:
     return Table(spec.name, partition, reader)
 
 
-async def list_open(spec: Spec, table: Table[Any], key: str | None = None) -> list[OpenWindow]:
-    """Returns the open windows of `key`, or of all keys, sorted by key and start.
-
-    For `Sliding`, a key has one: the window of its latest event.
-    """
+async def list_open(spec: Spec, table: Table[Any], key: str) -> list[OpenWindow]:
+    """Returns the open windows of `key`, sorted by start. For `Sliding`, this is the window of its latest event."""
     rows = _Rows(spec, table)
-    open_windows = []
     if isinstance(spec, Sliding):
-        keys = await rows.scan_sliding_keys(spec) if key is None else [key]
-        for window_key in keys:
-            if values := await rows.get_values(spec, window_key):
-                open_windows.append(_compute_sliding_window(spec, window_key, values, values[-1].at_ms))
-        return open_windows
-    for row, aggregate in await rows.scan_aggregates(_WINDOW if key is None else f"{_WINDOW}{key}/"):
+        values = await rows.get_values(spec, key)
+        return [_compute_sliding_window(spec, key, values, values[-1].at_ms)] if values else []
+    open_windows = []
+    for row, aggregate in await rows.scan_aggregates(f"{_WINDOW}{key}/"):
         window_key, span = _parse_window_row(row)
-        if key in (None, window_key):  # the prefix of "a" also matches the key "a/b"
+        if window_key == key:  # the prefix of "a" also matches the key "a/b"
             open_windows.append(OpenWindow(window_key, *span, aggregate))
-    return sorted(open_windows, key=lambda window: (window.key, window.start_ms))
+    return sorted(open_windows, key=lambda window: window.start_ms)
+
+
+async def scan_open(spec: Spec | None, table: Table[Any], prefix: str, limit: int | None) -> list[OpenWindow]:
+    """Returns up to `limit` open windows whose keys begin with `prefix`, in the order of their rows.
+
+    Without `spec`, aggregates have the types of MessagePack, and sliding windows raise UsageError.
+    """
+    sliding_rows = await table.reopen(Any, event_key=None).scan(_VALUES + prefix, limit=limit)
+    if sliding_rows:
+        if spec is None:
+            raise errors.UsageError(
+                f"{table.name!r} has sliding windows, whose values only the function's code can compute; use "
+                "`sixfold table` with --app FILE"
+            )
+        keys = [row.removeprefix(_VALUES) for row, _ in sliding_rows]
+        return [window for key in keys for window in await list_open(spec, table, key)]
+    aggregates = table.reopen(Any if spec is None else spec.aggregate_type, event_key=None)
+    open_windows: list[OpenWindow] = []
+    after = None
+    while page := await aggregates.scan(_WINDOW + prefix, after=after, limit=limit):
+        for row, aggregate in page:
+            key, span = _parse_window_row(row)
+            if key.startswith(prefix):  # the prefix "a/1" also matches the key "a" with a start of 1000
+                open_windows.append(OpenWindow(key, *span, aggregate))
+        if limit is None or len(open_windows) >= limit:
+            break
+        after, _ = page[-1]
+    return open_windows[:limit]
 
 
 async def find_next_due_ms(spec: Spec, table: Table[Any]) -> int | None:

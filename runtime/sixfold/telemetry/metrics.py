@@ -57,6 +57,8 @@ class Counters:
     standby_lag: int | None = None
     emits: list[str] = field(default_factory=list)
     tables: list[str] = field(default_factory=list)
+    shared_tables: list[str] = field(default_factory=list)
+    windows: list[str] = field(default_factory=list)
     dead_letter_topic: str = ""
     waiting_for: str = ""
     """Set while event time stands still, for example "function rekey, which has not committed sales:3 (2 records)"."""

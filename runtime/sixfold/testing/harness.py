@@ -46,8 +46,7 @@ from sixfold.functions import (
 )
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
-from sixfold.state import codec
-from sixfold.state import rows as state_rows
+from sixfold.state import queries
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.worker import runner
@@ -428,20 +427,26 @@ class Harness:
         assert worker is not None, f"{function.name} is not running"
         return worker
 
-    async def table(self, function: AnyFunction, name: str) -> dict[str, Any]:
-        """All rows of a function's table that have not expired, from all partitions, with their declared type."""
-        value_codec = codec.get_codec(function.table_types.get(name, Any))
-        stored = await self.table_rows(function, name)
-        visible = state_rows.list_visible(stored.items(), clocks.now_ms(self.clock))
-        return {key.decode(): value_codec.decode(data) for key, data in visible}
+    async def table(self, function: AnyFunction, name: str, *, partition: int | None = None) -> dict[str, Any]:
+        """All rows of a function's table that have not expired, with their declared type.
+
+        Without `partition`, it reads all partitions, and raises AmbiguousRowError if they have different values for a key.
+        """
+        table = queries.open_table(self.bus, self.clock, function, name, partition=partition)
+        values: dict[str, Any] = {}
+        for row in await table.list_rows():
+            if values.setdefault(row.key, row.value) is not row.value and values[row.key] != row.value:
+                raise queries.AmbiguousRowError(
+                    f"table {name!r} of {function.name}: expected one value for the key {row.key!r}, found "
+                    f"{values[row.key]!r} and, in partition {row.partition}, {row.value!r}; name one with partition="
+                )
+        return values
 
     async def table_rows(self, function: AnyFunction, name: str) -> dict[bytes, bytes]:
         """Returns all stored rows of the function's table `name`, from all partitions, as undecoded bytes."""
         rows: dict[bytes, bytes] = {}
-        for topic in function.resolve_sources(await self.bus.topics()):
-            for number in range((await self.bus.topics())[topic].partitions):
-                async with self.bus.assign([TopicPartition(topic, number)], group=function.name) as consumer:
-                    rows.update(await consumer.scan_rows(name, number))
+        for partition in range(await self.bus.count_table_partitions(function.name, name)):
+            rows.update(await self.bus.read_rows(function.name, name, partition))
         return rows
 
     def _on_change(self) -> None:

@@ -379,6 +379,8 @@ class FunctionRunner:
             topics=list(function.sources),
             emits=list(dict.fromkeys(cls.__event__.topic for cls in function.emits)),
             tables=list(function.tables),
+            shared_tables=list(function.shared_tables),
+            windows=[spec.name for spec in function.windows],
             dead_letter_topic=function.dead_letter_topic,
             start=function.start.at,
             timeout_s=function.timeout_s,

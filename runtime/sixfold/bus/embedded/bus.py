@@ -112,18 +112,42 @@ class EmbeddedBus:
         partition_counts: dict[str, int] = {}
         for table in tables:
             validation.check_table_name(table)
-            request = protocol.GetState(group=group, table=_TABLES, partition=0, key=table.encode())
-            rows = (await self._connection.call(request, protocol.Rows)).rows
-            partition_counts[table] = int(rows[0][1]) if rows else partitions
-            if not rows:
+            created = await self._get_state(group, _TABLES, 0, table.encode())
+            partition_counts[table] = partitions if created is None else int(created)
+            if created is None:
                 row = protocol.StateRow(_TABLES, 0, table.encode(), b"%d" % partitions)
                 await self._topic_cache.write([], group=group, state=[row])
         return partition_counts
 
-    async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
+    async def count_table_partitions(self, group: str, table: str) -> int:
         validation.check_table_name(table)
-        request = protocol.ScanState(group=group, table=table, partition=partition, limit=rows_max)
-        return (await self._connection.call(request, protocol.Rows)).rows
+        created = await self._get_state(group, _TABLES, 0, table.encode())
+        # Rows are stored together with an offset of their partition, also in a table that `create_tables` never saw.
+        used = [partition.partition + 1 for partition in await self.committed(group)]
+        return max([int(created or 0), *used])
+
+    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+        validation.check_table_name(table)
+        return await self._get_state(group, table, partition, key)
+
+    async def read_rows(
+        self,
+        group: str,
+        table: str,
+        partition: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int | None = None,
+    ) -> list[tuple[bytes, bytes]]:
+        validation.check_table_name(table)
+        request = protocol.ScanState(group=group, table=table, partition=partition, start=start, end=end, limit=limit)
+        return await consumer.scan_state(self._connection, request)
+
+    async def _get_state(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+        request = protocol.GetState(group=group, table=table, partition=partition, key=key)
+        rows = (await self._connection.call(request, protocol.Rows)).rows
+        return rows[0][1] if rows else None
 
     def open_exporter(self, without: Sequence[str]) -> changes.Exporter:
         """Starts an export of this bus, for a backup.

@@ -206,6 +206,18 @@ OFFSET_METADATA_TABLE = "\0notes"
 """Table with the metadata of committed offsets."""
 
 
+async def scan_state(broker: connection.BrokerConnection, request: protocol.ScanState) -> list[tuple[bytes, bytes]]:
+    """Returns all rows that `request` selects. The broker sends them in pages."""
+    rows, has_more = list[tuple[bytes, bytes]](), True
+    while has_more and len(rows) != request.limit:
+        start = rows[-1][0] + b"\0" if rows else request.start
+        limit = None if request.limit is None else request.limit - len(rows)
+        reply = await broker.call(msgspec.structs.replace(request, start=start, limit=limit), protocol.Rows)
+        rows += reply.rows
+        has_more = reply.has_more
+    return rows
+
+
 class BaseConsumer:
     """Base class of the consumers of the embedded bus. It fetches records, commits, and reads state tables.
 
@@ -476,20 +488,9 @@ class BaseConsumer:
         self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
-        rows, has_more = list[tuple[bytes, bytes]](), True
-        while has_more and len(rows) != limit:
-            request = protocol.ScanState(
-                group=self._group or "",
-                table=table,
-                partition=partition,
-                start=rows[-1][0] + b"\0" if rows else start,
-                end=end,
-                limit=None if limit is None else limit - len(rows),
-            )
-            reply = await self._connection.call(request, protocol.Rows)
-            rows += reply.rows
-            has_more = reply.has_more
-        return rows
+        group = self._group or ""
+        request = protocol.ScanState(group=group, table=table, partition=partition, start=start, end=end, limit=limit)
+        return await scan_state(self._connection, request)
 
     def _check_state(self, table: str, partition: int) -> None:
         validation.check_table_name(table)

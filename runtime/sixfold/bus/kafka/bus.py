@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Self
 
 from sixfold import clock as clocks
-from sixfold.bus import reader
 from sixfold.bus.base import (
     EARLIEST,
     Channel,
@@ -24,11 +23,8 @@ from sixfold.bus.base import (
 )
 from sixfold.bus.kafka import admin, channel, connection, consumer, offsets, producer, rebalance, transactions
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.bus.kafka.state import changelog
+from sixfold.bus.kafka.state import changelog, readers, restore, store
 from sixfold.waits import Wait
-
-_CHANGES_PER_ROW = 20
-"""Records of a changelog that `sample_rows` reads for each wanted row. A row may be written many times."""
 
 
 class KafkaBus:
@@ -51,6 +47,7 @@ class KafkaBus:
         self._fetch_tuner = connection.FetchTuner(self._settings)
         self._reader = offsets.OffsetReader(bootstrap, self._settings)
         self._watcher = rebalance.TopicWatcher(self._admin, clock)
+        self._replicas = readers.ReaderReplicas(self, clock, data_dir, self._create_restorer)
 
     @property
     def url(self) -> str:
@@ -67,6 +64,7 @@ class KafkaBus:
         await connection.run_shielded(self._close())
 
     async def _close(self) -> None:
+        self._replicas.close()
         await self._publisher.close()
         await self._reader.close()
         await self._admin.close()
@@ -114,20 +112,34 @@ class KafkaBus:
             for name, table in names.items()
         }
 
-    async def sample_rows(self, group: str, table: str, partition: int, rows_max: int) -> list[tuple[bytes, bytes]]:
-        changelog_partition = TopicPartition(changelog.format_topic_name(group, table), partition)
-        descriptions = await self._admin.describe([changelog_partition.topic])
-        if changelog_partition.topic not in descriptions or partition >= len(
-            descriptions[changelog_partition.topic]["partitions"]
-        ):
+    async def count_table_partitions(self, group: str, table: str) -> int:
+        name = changelog.format_topic_name(group, table)
+        descriptions = await self._admin.describe([name])
+        return len(descriptions[name]["partitions"]) if name in descriptions else 0
+
+    async def read_row(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
+        if partition not in range(await self.count_table_partitions(group, table)):
+            return None
+        log = TopicPartition(changelog.format_topic_name(group, table), partition)
+        return await self._replicas.read_row(group, log, key)
+
+    async def read_rows(
+        self,
+        group: str,
+        table: str,
+        partition: int,
+        *,
+        start: bytes = b"",
+        end: bytes | None = None,
+        limit: int | None = None,
+    ) -> list[tuple[bytes, bytes]]:
+        if partition not in range(await self.count_table_partitions(group, table)):
             return []
-        start, end = await self.offsets(changelog_partition)
-        rows: dict[bytes, bytes | None] = {}
-        async with self.assign([changelog_partition]) as changes:
-            await changes.seek(changelog_partition, max(start, end - _CHANGES_PER_ROW * rows_max))
-            async for records in reader.read_to_end(changes, {changelog_partition: end}):
-                rows.update((record.key, record.value) for record in records if record.key is not None)
-        return sorted((key, value) for key, value in rows.items() if value is not None)[:rows_max]
+        log = TopicPartition(changelog.format_topic_name(group, table), partition)
+        return await self._replicas.read_rows(group, log, start, end, limit)
+
+    def _create_restorer(self, group: str, state_store: store.StateStore) -> restore.Restorer:
+        return restore.Restorer(group, self, self._admin, self._reader, self._clock, self._settings, state_store)
 
     async def committed(self, group: str) -> dict[TopicPartition, int]:
         return {partition: entry.offset for partition, entry in (await self._admin.committed(group)).items()}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
@@ -40,7 +41,7 @@ from sixfold.bus.kafka import (
 )
 from sixfold.bus.kafka.record_buffer import FetchedBatches
 from sixfold.bus.kafka.state import store
-from sixfold.bus.kafka.state.restore import BATCH_ROWS, Standby
+from sixfold.bus.kafka.state.restore import Standby, read_pages
 
 # Partition assignment: partition p of every topic goes to the same member, so that these partitions can share tables.
 
@@ -535,16 +536,8 @@ class KafkaConsumer:
         self, table: str, partition: int, *, start: bytes = b"", end: bytes | None = None, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
         self._check_state(table, partition)
-        rows: list[tuple[bytes, bytes]] = []
-        while True:
-            count = BATCH_ROWS if limit is None else min(BATCH_ROWS, limit - len(rows))
-            page = self._commit_coordinator.tables.read_page(table, partition, start, end, count)
-            rows += page
-            if len(page) < count or len(rows) == limit:
-                return rows
-            last_key, _ = page[-1]
-            start = last_key + b"\0"
-            await asyncio.sleep(0)  # reading a large table must not delay heartbeats
+        read_page = functools.partial(self._commit_coordinator.tables.read_page, table, partition)
+        return await read_pages(read_page, start, end, limit)
 
     def _check_state(self, table: str, partition: int) -> None:
         validation.check_table_name(table)

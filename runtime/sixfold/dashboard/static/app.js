@@ -253,6 +253,11 @@ form.addEventListener("submit", async (event) => {
   event.preventDefault();
   signIn(await ticketOf(Object.fromEntries(new FormData(form))));
 });
+one("#blocks").addEventListener("submit", (event) => {
+  event.preventDefault();
+  const target = event.target.dataset.address;
+  location.hash = `${target}${target.includes("?") ? "&" : "?"}${new URLSearchParams(new FormData(event.target))}`;
+});
 addEventListener("hashchange", open);
 matchMedia("(max-width: 720px)").addEventListener("change", () => sections.forEach((_, at) => drawBlock(at)));
 

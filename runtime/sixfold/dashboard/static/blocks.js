@@ -156,6 +156,9 @@ export const BLOCKS = {
     .filter(([, value]) => value !== null && value.length !== 0 && value.text !== "")
     .map(([name, value]) => [html("dt", {}, name), html("dd", {}, cell(value))]))),
   note: ({ text: content, tone }) => html("p", { class: `note ${tone ?? ""}` }, cell(content)),
+  search: ({ label, link, parameter, text: typed }) => html("form", { class: "buttons", role: "search", "data-address": address(link) },
+    html("label", { class: "buttons" }, label, html("input", { type: "text", name: parameter, value: typed, autocomplete: "off", spellcheck: "false" })),
+    html("button", {}, link.text)),
   table,
   text,
   stages,

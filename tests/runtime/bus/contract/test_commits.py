@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable
 from typing import Any
 
@@ -144,16 +145,39 @@ async def test_a_row_can_be_replaced_and_deleted(bus: Bus, names: naming.Names) 
         assert await consumer.scan_rows("table", 0) == [(b"a", b"2"), (b"c", b"")]
 
 
-async def test_sampling_rows_does_not_affect_their_owner(bus: Bus, names: naming.Names) -> None:
-    topic = await create_topic(bus, names("t"))
-    assert await bus.sample_rows(names("g"), "table", 0, 10) == []
-    async with waiting.member(bus, names("g"), [topic], 1) as consumer:
-        await put(consumer, topic, 0, {b"a": b"1", b"b": b"1", b"c": b"1"})
-        await waiting.wait_until_equal(lambda: bus.sample_rows(names("g"), "table", 0, 2), [(b"a", b"1"), (b"b", b"1")])
-        await put(consumer, topic, 0, {b"a": b"2", b"b": None})
-        await waiting.wait_until_equal(
-            lambda: bus.sample_rows(names("g"), "table", 0, 10), [(b"a", b"2"), (b"c", b"1")]
-        )
+@pytest.mark.parametrize("atomic", [False, True])
+async def test_an_outside_reader_sees_each_commit_and_does_not_affect_the_owner(
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
+) -> None:
+    """The reader has the owner's data directory, and also reads after the owner has left."""
+    topic, group, rng = await create_topic(bus, names("t"), 2), names("g"), random.Random(atomic)
+    keys = [b"a", b"a/1", b"ab", b"b", b"k" * 600, b"k" * 600 + b"2"]
+    model: dict[bytes, bytes | None] = {}
+
+    async def check(reader: Bus) -> None:
+        values = await asyncio.gather(*(reader.read_row(group, "table", 1, key) for key in keys))
+        assert values == [model.get(key) for key in keys]
+        start, end, limit = rng.choice([b"", *keys]), rng.choice([None, *keys]), rng.choice([None, 0, 1, 3])
+        rows = sorted((key, value) for key, value in model.items() if value is not None)
+        expected = [(key, value) for key, value in rows if start <= key and (end is None or key < end)]
+        assert await reader.read_rows(group, "table", 1, start=start, end=end, limit=limit) == expected[:limit]
+
+    async with buses.open_bus(bus_location) as reader:
+        assert await reader.count_table_partitions(group, "table") == 0
+        await check(reader)
+        await bus.create_tables(group, ["table"], 2)
+        async with waiting.member(bus, group, [topic], 2) as consumer:
+            for offset in range(1, 7):
+                rows = {key: rng.choice([None, b"", b"%d" % offset]) for key in rng.sample(keys, 4)}
+                await consumer.commit(
+                    state={("table", 1): rows}, offsets={TopicPartition(topic, 1): offset}, atomic=atomic
+                )
+                model.update(rows)
+                await check(reader)
+        assert await reader.count_table_partitions(group, "table") == 2
+        assert [await reader.read_rows(group, "table", partition) for partition in (0, 2)] == [[], []]
+    async with buses.open_bus(bus_location) as reader:
+        await check(reader)
 
 
 async def test_rows_are_separate_by_group_partition_and_table(bus: Bus, names: naming.Names) -> None:

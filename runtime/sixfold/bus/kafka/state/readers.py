@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
+import functools
 import itertools
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from sixfold import clock as clocks
@@ -32,7 +34,7 @@ class ReaderReplicas:
         data_dir: Path,
         create_restorer: Callable[[str, store.StateStore], restore.Restorer],
     ) -> None:
-        self.store = store.StateStore(data_dir, FILE_PREFIX, clock)
+        self._store = store.StateStore(data_dir, FILE_PREFIX, clock)
         self._bus = bus
         self._clock = clock
         self._create_restorer = create_restorer
@@ -43,27 +45,55 @@ class ReaderReplicas:
         self._abandoned: dict[TopicPartition, int] = {}
         """The first offset of a transaction that did not end in time."""
 
-    async def catch_up(self, group: str, log: TopicPartition) -> None:
-        """Returns when the replica of `log` has all rows that were committed before the call.
+    def close(self) -> None:
+        """Closes the file. The next reader on this data directory continues with its replicas."""
+        self._store.close()
+
+    async def read_row(self, group: str, log: TopicPartition, key: bytes) -> bytes | None:
+        """Implements `Bus.read_row` for the changelog partition `log`."""
+        async with self._open_current(group, log):
+            return self._store.get_partition(*log).get(key)
+
+    async def read_rows(
+        self, group: str, log: TopicPartition, start: bytes, end: bytes | None, limit: int | None
+    ) -> list[tuple[bytes, bytes]]:
+        """Implements `Bus.read_rows` for the changelog partition `log`."""
+        async with self._open_current(group, log):
+            return await restore.read_pages(functools.partial(self._store.read_page, *log), start, end, limit)
+
+    @contextlib.asynccontextmanager
+    async def _open_current(self, group: str, log: TopicPartition) -> AsyncIterator[None]:
+        """Runs the `with` block while the replica of `log` has all rows that were committed before the call.
 
         Concurrent calls share an update. After a cancellation, the next call continues where this one ended.
         """
-        requested = next(self._sequence)
+        requested, losses = next(self._sequence), self._store.losses
         async with self._locks[log]:
-            if self._updated.get(log, 0) > requested:
-                return
-            began, losses = next(self._sequence), self.store.losses
-            await self._wait_for_transaction(log)
-            restorer = self._create_restorer(group, self.store)
-            ranges = await restorer.plan_ranges([log], {})
-            progress = restore.RestoreProgress(self._clock, group)
+            if self._updated.get(log, 0) < requested:
+                started = next(self._sequence)
+                await self._update(group, log, losses)
+                self._updated[log] = started
+            yield
+            self._check_losses(log, losses)
+
+    async def _update(self, group: str, log: TopicPartition, losses: int) -> None:
+        await self._wait_for_transaction(log)
+        restorer = self._create_restorer(group, self._store)
+        ranges = await restorer.plan_ranges([log], {})
+        progress = restore.RestoreProgress(self._clock, group)
+        try:
             await restorer.read(ranges, progress)
-            progress.finish()
-            await restorer.sweep()
-            if self.store.losses != losses:
-                self.store.drop(*log)
-                raise BusUnavailableError(f"cannot write the copy of {log.topic} to the local disk; free some space")
-            self._updated[log] = began
+        finally:
+            self._check_losses(log, losses)
+        progress.finish()
+        await restorer.sweep()
+
+    def _check_losses(self, log: TopicPartition, losses: int) -> None:
+        """Discards the replica if the disk has rejected a write. The write of another replica can include its rows."""
+        if self._store.losses != losses:
+            self._updated.pop(log, None)
+            self._store.drop(*log)
+            raise BusUnavailableError(f"cannot write the copy of {log.topic} to the local disk; free some space")
 
     async def _wait_for_transaction(self, log: TopicPartition) -> None:
         """Waits until the written rows are readable. Kafka acknowledges a commit before it writes the marker."""

@@ -7,7 +7,7 @@ shorter than the replica, or the replica is so old that compaction may have dele
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import structlog
@@ -42,6 +42,25 @@ class RestoreRange(NamedTuple):
 
 
 Spans = Mapping[TopicPartition, RestoreRange]
+
+
+async def read_pages(
+    read_page: Callable[[bytes, bytes | None, int], list[tuple[bytes, bytes]]],
+    start: bytes,
+    end: bytes | None,
+    limit: int | None,
+) -> list[tuple[bytes, bytes]]:
+    """Returns the first `limit` rows of a replica from `start` to before `end`. Calls `read_page(start, end, count)`."""
+    rows: list[tuple[bytes, bytes]] = []
+    while True:
+        count = BATCH_ROWS if limit is None else min(BATCH_ROWS, limit - len(rows))
+        page = read_page(start, end, count)
+        rows += page
+        if len(page) < count or len(rows) == limit:
+            return rows
+        last_key, _ = page[-1]
+        start = last_key + b"\0"
+        await asyncio.sleep(0)  # reading a large table must not delay heartbeats
 
 
 class RestoreProgress:

@@ -1,0 +1,177 @@
+"""`sixfold table`: reads the tables and open windows of the user's functions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from sixfold import errors
+from sixfold.cli import base, completion, functions
+from sixfold.cli.command import Result, Verbatim, View, command, table
+from sixfold.process import Process
+from sixfold.state import codec, queries
+from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
+from sixfold.state.windows import OpenWindow
+from sixfold.waits import Wait
+from sixfold_events import cloudevents
+
+app = typer.Typer(
+    help="Read the tables and open windows of your functions. They need not run.",
+    no_args_is_help=True,
+)
+
+FunctionArgument = Annotated[str, typer.Argument(help="The function.", autocompletion=completion.complete_function)]
+TableArgument = Annotated[str, typer.Argument(metavar="TABLE", help="Name of its table or its windows.")]
+PartitionOption = Annotated[
+    int | None,
+    typer.Option("--partition", min=0, help="Read only this partition. Each has its own copy of a shared table."),
+]
+
+
+@command(app, "list", events=())
+async def list_tables(ctx: typer.Context, process: Process) -> Result:
+    """List the tables and windows of your functions: those of --app, and those that have run on this bus.
+
+    Example:  sixfold table list
+    """
+    entries = []
+    for infos in (await _find_functions(ctx, process)).values():
+        for info in infos.values():
+            value_type = info.value_type if info.spec is None else info.spec.aggregate_type
+            entries.append(
+                {
+                    "function": info.function,
+                    "table": info.name,
+                    "kind": info.kind,
+                    "type": None if value_type is Any else codec.format_type(value_type),
+                    "partitions": await process.require_bus().count_table_partitions(info.function, info.name),
+                }
+            )
+    if not entries:
+        return Result(entries, "no function with tables is known; name your code with --app FILE, or set SIXFOLD_APP")
+    columns = {"Function": "function", "Table": "table", "Kind": "kind", "Type": "type", "Partitions": "partitions"}
+    return Result(entries, table(entries, columns))
+
+
+@command(app, events=())
+async def get(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    name: TableArgument,
+    key: Annotated[str, typer.Argument(help="Key of the row or of the windows.")],
+    partition: PartitionOption = None,
+) -> Result:
+    """Print the value of a row, or the open windows of a key. Exits with 1 if there is none.
+
+    Example:  sixfold table get bill customers ada
+    """
+    info = await _find_table(ctx, process, function, name)
+    with Wait(f"reading table {name}"):
+        if info.kind == "windows":
+            open_windows = await ReadOnlyWindows(process.require_bus(), process.clock, info, partition).get(key)
+            if not open_windows:
+                raise errors.SixfoldError(f"{name} of {function} has no open window with the key {key!r}")
+            entries = [_describe_window(window) for window in open_windows]
+            return Result(entries, _render_windows(entries))
+        row = await ReadOnlyTable[Any](process.require_bus(), process.clock, info, partition).find_row(key)
+    if row is None:
+        raise errors.SixfoldError(
+            f"table {name} of {function} has no row {key!r}; `sixfold table scan {function} {name}` lists its rows"
+        )
+    value = queries.to_json_value(row.value)
+    return Result(row._replace(value=value)._asdict(), Verbatim(f"{_format_value(value)}\n"))
+
+
+@command(app, events=())
+async def scan(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    name: TableArgument,
+    prefix: Annotated[str, typer.Argument(help="Only keys that begin with this text.", show_default=False)] = "",
+    limit: Annotated[int, typer.Option("--limit", min=1, help="Maximum number of rows or windows.")] = 100,
+    partition: PartitionOption = None,
+) -> Result:
+    """List rows or open windows, sorted by key.
+
+    With --json, the field `is_complete` says whether all of them are listed.
+
+    Example:  sixfold table scan bill customers ad
+    """
+    info = await _find_table(ctx, process, function, name)
+    with Wait(f"reading table {name}"):
+        if info.kind == "windows":
+            reader = ReadOnlyWindows(process.require_bus(), process.clock, info, partition)
+            open_windows = await reader.list_windows(prefix, limit=limit + 1)
+            entries = [{**_describe_window(entry.window), "partition": entry.partition} for entry in open_windows]
+            view = _render_windows(entries[:limit])
+        else:
+            rows = await ReadOnlyTable[Any](process.require_bus(), process.clock, info, partition).list_rows(
+                prefix, limit=limit + 1
+            )
+            entries = [row._replace(value=queries.to_json_value(row.value))._asdict() for row in rows]
+            view = table(entries[:limit], {"Key": "key", "Value": _format_entry_value, "Partition": "partition"})
+    is_complete = len(entries) <= limit
+    views: list[View] = [view if entries else "nothing found"]
+    if not is_complete:
+        views.append(f"there are more than {limit}; raise --limit, or give a longer prefix")
+    return Result({"rows": entries[:limit], "is_complete": is_complete}, views)
+
+
+async def _find_functions(ctx: typer.Context, process: Process) -> dict[str, dict[str, TableInfo]]:
+    """Returns the tables of the user's functions, by the names of function and table."""
+    catalog = base.get_catalog(ctx)
+    reports = await functions.read_latest_reports(process, include_ended=True)
+    tables = {name: queries.describe_reported(reports[name][-1]) for name in reports if name not in catalog.functions}
+    tables |= {function.name: queries.describe_declared(function) for function in catalog.user_functions}
+    return dict(sorted(tables.items()))
+
+
+async def _find_table(ctx: typer.Context, process: Process, function: str, name: str) -> TableInfo:
+    declared = {candidate.name: candidate for candidate in base.get_catalog(ctx).user_functions}
+    if function in declared:  # then the reports are not read, which needs another ACL
+        infos = queries.describe_declared(declared[function])
+    elif function in base.get_catalog(ctx).functions:
+        raise errors.UsageError(
+            f"expected one of your functions, found {function}, which belongs to Sixfold; use the commands of its service"
+        )
+    else:
+        tables = await _find_functions(ctx, process)
+        if function not in tables:
+            raise errors.unknown_name_error("function", function, tables, "name your code with --app FILE")
+        infos = tables[function]
+    if name not in infos:
+        raise errors.unknown_name_error("table", name, infos, f"{function} has {', '.join(infos) or 'none'}")
+    return infos[name]
+
+
+def _describe_window(window: OpenWindow) -> dict[str, Any]:
+    return window._replace(value=queries.to_json_value(window.value))._asdict()
+
+
+def _render_windows(entries: Sequence[Mapping[str, Any]]) -> View:
+    return table(
+        entries,
+        {
+            "Key": "key",
+            "Start": lambda entry: _format_time(entry["start_ms"]),
+            "End": lambda entry: _format_time(entry["end_ms"]),
+            "Value": _format_entry_value,
+        },
+    )
+
+
+def _format_entry_value(entry: Mapping[str, Any]) -> str:
+    return _format_value(entry["value"])
+
+
+def _format_value(value: Any) -> str:
+    return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
+
+
+def _format_time(time_ms: int) -> str:
+    return cloudevents.format_rfc3339(time_ms).decode()

@@ -1,0 +1,87 @@
+"""The tab of a function's page that shows its tables, open windows and timers. It is for the operator only."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+from sixfold import errors
+from sixfold.bus.base import Record
+from sixfold.dashboard import records
+from sixfold.dashboard.blocks import Block, Note, Search, Table, Time, link
+from sixfold.dashboard.panel import View
+from sixfold.functions import TIMERS_TABLE
+from sixfold.process import Process
+from sixfold.state import codec, queries, timers
+from sixfold.state.queries import TableInfo
+
+ROWS_MAX = 200
+LOAD_TIMEOUT_S = 10.0
+"""How long a page waits for the gateway's copy of the tables. The next update of the page continues to load it."""
+
+
+async def render(view: View, function: str, tables: Mapping[str, TableInfo], *, is_searchable: bool) -> list[Block]:
+    """Returns the blocks of the tab. Unless `is_searchable`, it shows only the first rows, whatever the query says."""
+    prefix = view.query.get("prefix", "") if is_searchable else ""
+    page_blocks: list[Block] = []
+    if is_searchable and tables:
+        page_blocks.append(
+            Search("Key or prefix", link("Find", "functions", name=function, tab="state"), "prefix", prefix)
+        )
+    try:
+        async with asyncio.timeout(LOAD_TIMEOUT_S):
+            for info in tables.values():
+                page_blocks.append(await _render_table(view.process, info, prefix))
+            page_blocks.append(await _build_timers_table(view.process, function))
+    except TimeoutError:
+        page_blocks.append(Note("The gateway is still loading its copy of the tables. Keep this page open.", "busy"))
+    return page_blocks
+
+
+async def _render_table(process: Process, info: TableInfo, prefix: str) -> Block:
+    build = _build_windows_table if info.kind == "windows" else _build_rows_table
+    try:
+        return await build(process, info, prefix)
+    except (codec.RowTypeError, errors.UsageError) as error:
+        return Note(str(error), "warning")
+
+
+async def _build_rows_table(process: Process, info: TableInfo, prefix: str) -> Table:
+    reader = queries.ReadOnlyTable[object](process.require_bus(), process.clock, info)
+    rows = await reader.list_rows(prefix, limit=ROWS_MAX + 1)
+    cells = [(row.key[:200], records.format_code(queries.to_json_value(row.value)), row.partition) for row in rows]
+    title = _format_title(f"{info.kind.capitalize()} {info.name}", len(cells))
+    empty = "No key begins with this text." if prefix else "No rows."
+    return Table(title, ("Key", "Value", "Partition"), cells[:ROWS_MAX], empty)
+
+
+async def _build_windows_table(process: Process, info: TableInfo, prefix: str) -> Table:
+    reader = queries.ReadOnlyWindows(process.require_bus(), process.clock, info)
+    cells = []
+    for window, partition in await reader.list_windows(prefix, limit=ROWS_MAX + 1):
+        value = records.format_code(queries.to_json_value(window.value))
+        cells.append((window.key[:200], Time(window.start_ms), Time(window.end_ms), value, partition))
+    title = _format_title(f"Open windows of {info.name}", len(cells))
+    empty = "No key begins with this text." if prefix else "No window is open."
+    return Table(title, ("Key", "Start", "End", "Value", "Partition"), cells[:ROWS_MAX], empty)
+
+
+async def _build_timers_table(process: Process, function: str) -> Table:
+    bus = process.require_bus()
+    named_timers = []
+    for partition in range(await bus.count_table_partitions(function, TIMERS_TABLE)):
+        for key, value in await bus.read_rows(function, TIMERS_TABLE, partition, limit=ROWS_MAX + 1):
+            name = key[:200].decode(errors="backslashreplace").removeprefix(timers.NAMED_PREFIX)
+            named_timers.append((name, timers.decode(value)))
+    cells = []
+    for name, timer in sorted(named_timers, key=lambda named_timer: named_timer[1].due_ms)[:ROWS_MAX]:
+        record = Record(timer.topic, 0, 0, 0, timer.key, timer.value, timer.headers)
+        data = records.format_data(await records.record_to_json(process, record))
+        cells.append((Time(timer.due_ms), name, link(timer.topic, "topics", name=timer.topic), data))
+    return Table(
+        _format_title("Timers", len(named_timers)), ("Due", "Name", "Topic", "Data"), cells, "No timer is set."
+    )
+
+
+def _format_title(title: str, count: int) -> str:
+    return f"{title} (only {ROWS_MAX} are shown)" if count > ROWS_MAX else title

@@ -1,0 +1,75 @@
+"""`sixfold table`, and what `sixfold status` shows while a function waits for another one."""
+
+from __future__ import annotations
+
+import json
+
+from tests.runtime.cli.commands import Sixfold, eventually, running
+
+SHOP = """
+import operator
+from decimal import Decimal
+
+from sixfold import App, Context, Event, Sliding, Tumbling, function
+
+
+class Sale(Event, topic="sales", key="shop"):
+    shop: str
+    cents: int
+
+
+class Booked(Event, topic="booked", key="shop"):
+    shop: str
+    cents: int
+
+
+@function(on=Sale, emits=Booked, tables={"totals": Decimal}, shared_tables="last", name="book")
+async def book(sale: Sale, ctx: Context) -> None:
+    ctx.table("totals").put(sale.shop, Decimal(sale.cents) / 100)
+    ctx.table("last").put("shop", sale.shop)
+    ctx.emit(Booked(shop=sale.shop, cents=sale.cents))
+
+
+DAYS = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
+RECENT = Sliding(name="recent", size_s=86400, initial=0, add=operator.add)
+
+
+@function(on=Booked, windows=[DAYS, RECENT], name="total")
+async def total(booked: Booked, ctx: Context) -> None:
+    for spec in (DAYS, RECENT):
+        await ctx.window(spec).add(booked.shop, 0, booked.cents)
+
+
+app = App("shop", functions=(book, total))
+"""
+
+
+def publish_sales(sixfold: Sixfold, app: list[str], *shops: str) -> None:
+    for shop in shops:
+        sixfold.run_ok(*app, "publish", "sale", "--data", json.dumps({"shop": shop, "cents": 150}))
+
+
+def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfold, app: list[str]) -> None:
+    sixfold.rewrite(SHOP)
+    with running(sixfold, "run", str(sixfold.app), ready="assigned"):
+        publish_sales(sixfold, app, "ada", "adam", "bob")
+        scan = [*app, "table", "scan", "total", "days"]
+        eventually(lambda: len(sixfold.json(*scan)["rows"]) == 3, "three windows are open")
+    for options in (app, []):
+        table = [*options, "table"]
+        kinds = {entry["table"]: entry["kind"] for entry in sixfold.json(*table, "list")}
+        assert kinds == {"totals": "table", "last": "shared table", "days": "windows", "recent": "windows"}
+        assert sixfold.run_ok(*table, "get", "book", "totals", "ada") == '"1.5"\n'
+        assert sixfold.json(*table, "get", "total", "days", "ada") == [
+            {"key": "ada", "start_ms": 0, "end_ms": 86_400_000, "value": 150}
+        ]
+        assert "1970-01-02" in sixfold.run_ok(*table, "scan", "total", "days", "b")
+        listed = sixfold.json(*table, "scan", "book", "totals", "ad", "--limit", "1")
+        assert ([row["key"] for row in listed["rows"]], listed["is_complete"]) == (["ada"], False)
+        assert "no row 'eve'" in sixfold.run_failing(*table, "get", "book", "totals", "eve", code=1)
+        assert "did you mean totals" in sixfold.run_failing(*table, "scan", "book", "total", code=2)
+        assert "did you mean book" in sixfold.run_failing(*table, "scan", "boo", "totals", code=2)
+        assert "is shared" in sixfold.run_failing(*table, "get", "book", "last", "shop", code=2)
+    assert sixfold.json(*app, "table", "get", "total", "recent", "ada")[0]["value"] == 150
+    assert "--app" in sixfold.run_failing("table", "get", "total", "recent", "ada", code=2)
+    assert "belongs to Sixfold" in sixfold.run_failing("table", "scan", "kms.serve", "state", code=2)
