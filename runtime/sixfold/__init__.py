@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from sixfold.functions import Batch, Breaker, Function, Retry, function
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
+    from sixfold.state.table import Table
     from sixfold.state.windows import ClosedWindow, Hopping, LateEventError, Session, Sliding, Tumbling
     from sixfold_events import EncryptedValue, Event, Field, Tombstone
 
@@ -38,6 +39,7 @@ __all__ = [
     "Session",
     "SixfoldError",
     "Sliding",
+    "Table",
     "TemporaryError",
     "Tombstone",
     "Tumbling",
@@ -53,6 +55,7 @@ _EXPORTS = {
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("ClosedWindow", "Hopping", "LateEventError", "Session", "Sliding", "Tumbling"),
+    "sixfold.state.table": ("Table",),
     "sixfold_events": ("EncryptedValue", "Event", "Field", "Tombstone"),
 }
 

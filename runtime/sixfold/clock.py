@@ -96,6 +96,21 @@ def next_time_us(clock: Clock) -> int:
     return time_us
 
 
+async def wait_for_event(clock: Clock, event: asyncio.Event, timeout_s: float) -> None:
+    """Returns when `event` is set, or after `timeout_s` on `clock`."""
+    due_s = clock.monotonic() + timeout_s
+
+    async def sleep() -> None:
+        await clock.sleep(due_s - clock.monotonic())  # the clock may move before this task starts
+
+    waits = [asyncio.ensure_future(sleep()), asyncio.ensure_future(event.wait())]
+    try:
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait in waits:
+            wait.cancel()
+
+
 def compute_tick_delay_s(now_s: float, every_s: float) -> float:
     """Returns how long periodic work should sleep: the seconds from `now_s` to the next multiple of `every_s`.
 

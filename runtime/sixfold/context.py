@@ -158,6 +158,8 @@ class Context(msgspec.Struct, eq=False):
 
         Its values have the type that `tables={name: TYPE}` declares, or else `value_type`. Raises UndeclaredTableError
         if the function does not declare the table, or declares another type.
+
+        A row's key must be the event's key, or begin with it and `/`, unless the table is in `shared_tables=`.
         """
         function = self._effects.function
         if name not in function.tables:
@@ -173,7 +175,8 @@ class Context(msgspec.Struct, eq=False):
                 f"{function.name} opened table {name!r} with the type {codec.format_type(value_type)}, but declares "
                 f"{codec.format_type(declared_type)}; use the same type in both places"
             )
-        return self._effects.open_table(name, declared_type)
+        event_key = None if name in function.shared_tables else self._effects.record.key
+        return self._effects.open_table(name, declared_type, event_key)
 
     def window(self, spec: windows.Spec) -> windows.Window:
         """Opens the time windows that `spec` describes, for the partition of this record.

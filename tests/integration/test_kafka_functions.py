@@ -208,7 +208,7 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
     """Although the old offsets would fit it, both the committed ones and those that the table reflects."""
     handled: list[int] = []
 
-    @function(on=Order, name=f"lag-{RUN}.again-{is_running}", tables=["last"])
+    @function(on=Order, name=f"lag-{RUN}.again-{is_running}", shared_tables=["last"])
     async def take(order: Order, ctx: Context) -> None:
         ctx.table("last").put("number", order.number)
         handled.append(order.number)

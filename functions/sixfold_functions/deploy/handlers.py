@@ -109,14 +109,13 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
         *(AgentCommandIssued, TrafficChangeRequested, PreparationRequested, AlarmCheckRequested, RetirementRequested),
     ],
     reads=DeployCatalogChanged,
-    tables="groups",
+    tables={"groups": model.Group},
     retry=RETRY,
 )
 async def step(event: rollout.GroupEvent, ctx: Context) -> None:
     """Advances the deployments of a group, one at a time, and rolls back those that fail."""
-    groups = ctx.table("groups")
-    stored = await groups.get(event.group_id)
-    before = msgspec.msgpack.decode(stored, type=model.Group) if stored else model.Group(id=event.group_id)
+    groups = ctx.table("groups", model.Group)
+    before = await groups.get(event.group_id) or model.Group(id=event.group_id)
     limits = (await ctx.resource(settings.open_settings)).limits
     now_ms = ctx.record.timestamp_ms
     after, effects = rollout.decide(before, event, now_ms, limits)
@@ -129,7 +128,7 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
         after, failure_effects = rollout.fail_deployment(after, now_ms, limits, reason)
         effects, commands = [*effects, *failure_effects], []
     if after != before:
-        groups.put(event.group_id, msgspec.msgpack.encode(after))
+        groups.put(event.group_id, after)
     ctx.emit(*commands, *(effect for effect in effects if isinstance(effect, Event)))
     for timer in (effect for effect in effects if isinstance(effect, model.Timer)):
         if timer.due_ms:
@@ -188,16 +187,15 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
     on=TrafficChangeRequested,
     emits=[DeploymentStepReported, TrafficChangeRequested],
     reads=DeployCatalogChanged,
-    tables="pools",
+    tables={"pools": Pool},
     timeout_s=300,
 )
 async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     """Takes instances out of a load balancer's traffic and puts them back."""
-    name, pools, now_ms = event.balancer, ctx.table("pools"), clocks.now_ms(ctx.clock)
+    name, pools, now_ms = event.balancer, ctx.table("pools", Pool), clocks.now_ms(ctx.clock)
     deploy_catalog = await catalog.read(ctx.process)
     balancer = deploy_catalog.balancers.get(name)
-    stored = await pools.get(name)
-    before = msgspec.msgpack.decode(stored, type=Pool) if stored else None
+    before = await pools.get(name)
     if before and (balancer is None or balancer.id != before.balancer_id):
         for change in filter(None, (server.change for server in before.servers.values())):
             ctx.emit(*servers.report(change, now_ms, model.FAILED, f"load balancer {name!r} was deleted"))
@@ -215,7 +213,7 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         (pool, reports), is_converged = servers.request(pool, event, now_ms), False
     ctx.emit(*reports)
     if pool != before:
-        pools.put(name, msgspec.msgpack.encode(pool))
+        pools.put(name, pool)
     if not is_converged or (balancer.socket and pool.servers):
         ctx.schedule(datetime.timedelta(seconds=next_s), balancers.check_request(name), name=name)
 

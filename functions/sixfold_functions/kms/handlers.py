@@ -140,7 +140,8 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
     on=(AuditRecordAppended, AuditRecordsAppended),
     emits=(AuditCheckpointed, KeyUsed),
     batch=Batch(size=1000, window_s=60.0),
-    tables={trees.TREES: trees.TreeRow},
+    # Shared, so that a record with a wrong key cannot fail the batch of audit entries around it.
+    shared_tables={trees.TREES: trees.TreeRow},
     # If the topic contains an entry twice with the same id, the tree has two leaves, because readers of the topic also
     # see two entries. A record that is only delivered twice is detected by its offset, which is stored with the tree.
     delivery="at-least-once",

@@ -35,7 +35,7 @@ from sixfold_functions.pipeline.api import invocation
 from sixfold_functions.pipeline.build import buildspec, runner
 from sixfold_functions.pipeline.connections import connection, mirroring
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
-from sixfold_functions.pipeline.rows import PipelineRows
+from sixfold_functions.pipeline.rows import TABLE, PipelineRows
 
 TASK_RETRY = Retry(attempts_max=5, backoff_s=1.0)
 BUILD_RETRY = Retry(attempts_max=5, backoff_s=1.0)
@@ -63,10 +63,14 @@ async def source(change: GitPushed | PullRequestChanged, ctx: Context) -> None:
         *(ActionRequested, BuildRequested, DeploymentStopRequested, ActionReported),
     ],
     replies=PipelineReplied,
-    tables=["state"],
+    tables=TABLE,
 )
 async def advance(request: requests.Request, ctx: Context) -> None:
     """Applies a request or a report to its pipeline, starts what follows, and publishes the new state."""
+    if "/" in request.pipeline:  # its rows could be those of another pipeline
+        message = f"expected the name of a pipeline, without '/', found {request.pipeline[:100]!r}"
+        ctx.reply(PipelineReplied(pipeline=request.pipeline, code="ValidationException", message=message, sequence=0))
+        return
     rows = PipelineRows(ctx, request.pipeline)
     machine = await rows.load(request)
     try:

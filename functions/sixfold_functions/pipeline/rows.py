@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import msgspec
 
@@ -16,6 +15,7 @@ from sixfold_functions.pipeline import catalog, requests
 from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import Declaration, Execution, Pipeline
 
+TABLE = "state"
 EXECUTIONS_MAX = 1000
 """Number of executions that a pipeline keeps.
 
@@ -29,91 +29,99 @@ def _find_ids_in_use(pipeline: Pipeline) -> set[str]:
 
 
 class PipelineRows:
-    """Loads and stores the state of one pipeline, as JSON rows in the table `state`.
+    """Loads and stores the state of one pipeline, in the table `state`.
 
-    Keys: `<pipeline>` for its state, `<pipeline>/<id>` for an execution, `<pipeline>#<number>` for the id of an
-    execution, and `<pipeline>#` for the declaration.
+    Keys: `<pipeline>` for its state, `<pipeline>/declaration`, `<pipeline>/executions/<id>`, and
+    `<pipeline>/numbers/<number>` for the id of an execution. One table is enough for a commit without a transaction.
     """
 
     def __init__(self, ctx: Context, name: str) -> None:
         self._ctx = ctx
-        self._table = ctx.table("state")
+        self._pipelines = ctx.table(TABLE, Pipeline)
+        self._declarations = ctx.table(TABLE, Declaration)
+        self._executions = ctx.table(TABLE, Execution)
+        self._ids = ctx.table(TABLE, str)
         self._name = name
-        self._loaded: dict[str, str] = {}
-        self._before = Pipeline(name=name)
-
-    async def _get(self, key: str, kind: type[Any]) -> Any:
-        text = self._loaded[key] = await self._table.get(key, "")
-        return msgspec.json.decode(text, type=kind) if text else None
 
     async def load(self, request: requests.Request) -> PipelineStateMachine:
-        name = self._name
-        self._before = await self._get(name, Pipeline) or self._before
-        loaded = [
-            await self._get(f"{name}/{execution_id}", Execution)
-            for execution_id in requests.list_executions_to_load(self._before, request)
-        ]
-        pipeline = msgspec.json.decode(msgspec.json.encode(self._before), type=Pipeline)
-        executions = {execution.id: execution for execution in loaded if execution is not None}
-        return PipelineStateMachine(
-            pipeline, await self._get(f"{name}#", Declaration), executions, clock.now_ms(self._ctx.clock)
-        )
+        pipeline = await self._get_pipeline()
+        executions = {}
+        for execution_id in requests.list_executions_to_load(pipeline, request):
+            if (execution := await self._get_execution(execution_id)) is not None:
+                executions[execution.id] = execution
+        declaration = await self._declarations.get(f"{self._name}/declaration")
+        return PipelineStateMachine(pipeline, declaration, executions, clock.now_ms(self._ctx.clock))
 
     async def store(self, machine: PipelineStateMachine, request: requests.Request) -> None:
         """Stores and publishes the changes that `request` made to a pipeline and its executions.
 
-        The pipeline's row is written last, so a reader that sees this row has already seen the rows of the executions.
+        The pipeline is published last, so a reader that sees it has already seen the executions.
         """
-        name, before, pipeline = self._name, self._before, machine.pipeline
+        before, pipeline = await self._get_pipeline(), machine.pipeline
         if pipeline.defined != before.defined:
             self._define(machine, request)
-        changes = {
-            f"{name}/{execution.id}": msgspec.json.encode(execution).decode()
-            for execution in machine.executions.values()
-        }
-        for current in machine.executions.values():
-            if current.number > before.executions:
-                self._table.put(f"{name}#{current.number}", current.id)
-        if machine.declaration is None:
-            expired_numbers = range(max(1, before.executions - EXECUTIONS_MAX + 1), before.executions + 1)
-            changes = dict.fromkeys(
-                [*changes, *(f"{name}/{execution_id}" for execution_id in before.latest.values())], ""
-            )
-        else:
-            expired_numbers = range(
-                max(1, before.executions - EXECUTIONS_MAX + 1), pipeline.executions - EXECUTIONS_MAX + 1
-            )
-        retained_ids = _find_ids_in_use(pipeline)
-        for execution in sorted(
-            _find_ids_in_use(before) - retained_ids
-        ):  # it may have become too old while it was in use
-            row = await self._get(f"{name}/{execution}", Execution)
-            if row is not None and row.number <= max(before.executions, pipeline.executions) - EXECUTIONS_MAX:
-                changes[f"{name}/{execution}"] = ""
-        for number in expired_numbers:
-            if (execution := await self._table.get(f"{name}#{number}", "")) not in retained_ids:
-                changes[f"{name}/{execution}"] = ""
-            self._table.delete(f"{name}#{number}")
-        changes = {key: text for key, text in changes.items() if text != self._loaded.get(key)}
+        changes: dict[str, Execution | None] = {}
+        for execution in machine.executions.values():
+            if execution.number > before.executions:
+                self._ids.put(f"{self._name}/numbers/{execution.number}", execution.id)
+            if execution != await self._get_execution(execution.id):
+                changes[execution.id] = execution
+        for execution_id in await self._remove_old_executions(machine, before):
+            changes[execution_id] = None
+        for execution_id, changed in changes.items():
+            self._store_execution(execution_id, changed)
         if changes or pipeline != before:
             pipeline.sequence += 1
-            changes[name] = msgspec.json.encode(pipeline).decode()
-        for key, text in changes.items():
-            self._put(key, text)
-            self._ctx.emit(PipelineStatusChanged(entry=key, document=text))
+            self._pipelines.put(self._name, pipeline)
+            self._ctx.emit(PipelineStatusChanged(entry=self._name, document=msgspec.json.encode(pipeline).decode()))
 
-    def _put(self, key: str, text: str) -> None:
-        if text:
-            self._table.put(key, text)
+    async def _get_pipeline(self) -> Pipeline:
+        return await self._pipelines.get(self._name) or Pipeline(name=self._name)
+
+    async def _get_execution(self, execution_id: str) -> Execution | None:
+        return await self._executions.get(f"{self._name}/executions/{execution_id}")
+
+    def _store_execution(self, execution_id: str, execution: Execution | None) -> None:
+        """Stores and publishes an execution. None deletes it."""
+        key = f"{self._name}/executions/{execution_id}"
+        if execution is None:
+            self._executions.delete(key)
         else:
-            self._table.delete(key)
+            self._executions.put(key, execution)
+        document = "" if execution is None else msgspec.json.encode(execution).decode()
+        self._ctx.emit(PipelineStatusChanged(entry=f"{self._name}/{execution_id}", document=document))
+
+    async def _remove_old_executions(self, machine: PipelineStateMachine, before: Pipeline) -> list[str]:
+        """Deletes the numbers of executions that are no longer kept. Returns the ids of the executions to delete."""
+        pipeline = machine.pipeline
+        first_number = max(1, before.executions - EXECUTIONS_MAX + 1)
+        if machine.declaration is None:
+            last_number = before.executions
+            old_ids = [*machine.executions, *before.latest.values()]
+        else:
+            last_number = pipeline.executions - EXECUTIONS_MAX
+            old_ids = []
+        retained_ids = _find_ids_in_use(pipeline)
+        newest_number = max(before.executions, pipeline.executions)
+        for execution_id in sorted(_find_ids_in_use(before) - retained_ids):
+            execution = await self._get_execution(execution_id)  # it may have become too old while it was in use
+            if execution is not None and execution.number <= newest_number - EXECUTIONS_MAX:
+                old_ids.append(execution_id)
+        for number in range(first_number, last_number + 1):
+            key = f"{self._name}/numbers/{number}"
+            expired_id = await self._ids.get(key)
+            if expired_id is not None and expired_id not in retained_ids:
+                old_ids.append(expired_id)
+            self._ids.delete(key)
+        return old_ids
 
     def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
         declaration, pipeline = machine.declaration, machine.pipeline
-        self._put(f"{self._name}#", msgspec.json.encode(declaration).decode() if declaration else "")
         if declaration is None:
+            self._declarations.delete(f"{self._name}/declaration")
             self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.delete(self._name)))
             return
+        self._declarations.put(f"{self._name}/declaration", declaration)
         # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
         api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
         entry = catalog.PipelineEntry(

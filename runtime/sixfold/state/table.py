@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import copy
 import math
+from collections.abc import Sequence
 from typing import Any, Generic, TypeVar, overload
 
 from sixfold import errors
-from sixfold.bus.base import ROW_BYTES_MAX, Rows
+from sixfold.bus.base import ROW_BYTES_MAX, Record, Rows
 from sixfold.state import rows
 from sixfold.state.codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
+from sixfold_events.event import Event, get_key
 
-__all__ = ["RowKeyError", "RowTooLargeError", "Table", "TableReader", "check_row_key"]
+__all__ = ["RowKeyError", "RowTooLargeError", "Table", "TableReader", "check_row_key", "classify_row_key_error"]
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -27,6 +29,20 @@ class RowTooLargeError(errors.PermanentError):
 class RowKeyError(errors.DeclarationError):
     """A handler used a row that does not belong to the key of its event."""
 
+    def __init__(self, table: str, key: str, event_key: bytes) -> None:
+        super().__init__(table, key, event_key)
+        self.table = table
+        self.key = key
+        self.event_key = event_key
+
+    def __str__(self) -> str:
+        own_key = self.event_key[:100].decode(errors="backslashreplace")
+        return (
+            f"table {self.table!r}: expected the event's key {own_key!r} or a key that begins with {own_key + '/'!r}, "
+            f"found {self.key[:100]!r}. The rows of other keys are in other partitions. To give the events this key, "
+            "declare key_by=. For a table with a separate copy in each partition, declare shared_tables="
+        )
+
 
 def check_row_key(table: str, key: str, event_key: bytes | None) -> None:
     """Raises RowKeyError unless `key` is `event_key`, or begins with it and `/`. Events without a key may use all rows.
@@ -34,17 +50,46 @@ def check_row_key(table: str, key: str, event_key: bytes | None) -> None:
     Rows belong to a partition, and the event's key selects the partition. So the rows of another key are usually in
     another partition, where the handler would not find them.
     """
-    if event_key is None:
-        return
-    encoded = key.encode()
-    if encoded == event_key or encoded.startswith(event_key + b"/"):
-        return
-    own_key = event_key[:100].decode(errors="backslashreplace")
-    raise RowKeyError(
-        f"table {table!r}: expected the event's key {own_key!r} or a key that begins with {own_key + '/'!r}, found "
-        f"{key[:100]!r}. The rows of other keys are in other partitions. To give the events this key, declare key_by=. "
-        "For a table with a separate copy in each partition, declare shared_tables="
-    )
+    if event_key is not None and not _belongs_to(key, event_key):
+        raise RowKeyError(table, key, event_key)
+
+
+def classify_row_key_error(error: RowKeyError, records: Sequence[Record], events: Sequence[object]) -> Exception:
+    """Returns a PermanentError if one of the handled `records` caused `error`. Returns `error` if the handler did.
+
+    A record is the cause if its key is not text, or is not the key field of its event. It must not stop the function.
+    """
+    for record, event in zip(records, events, strict=True):
+        if record.key != error.event_key:
+            continue
+        if not _is_text(record.key):
+            problem = "expected UTF-8 text"
+        elif _has_other_key_field(record, event, error.key):
+            problem = "expected the value of the event's key field"
+        else:
+            continue
+        return errors.PermanentError(
+            f"table {error.table!r}: cannot use the row {error.key[:100]!r}, because the record's key is "
+            f"{record.key[:100]!r}; {problem}. Fix the producer, or declare key_by="
+        )
+    return error
+
+
+def _belongs_to(key: str, event_key: bytes) -> bool:
+    encoded = key.encode(errors="surrogatepass")
+    return encoded == event_key or encoded.startswith(event_key + b"/")
+
+
+def _is_text(key: bytes) -> bool:
+    return key.decode(errors="replace").encode() == key
+
+
+def _has_other_key_field(record: Record, event: object, row_key: str) -> bool:
+    """Whether the row `row_key` belongs to the key that the producer of `record` should have set."""
+    if not isinstance(event, Event) or record.topic != event.__event__.topic:
+        return False  # a copy for key_by= has another key on purpose
+    declared_key = get_key(event)
+    return declared_key is not None and _belongs_to(row_key, declared_key)
 
 
 class Table(Generic[T]):

@@ -18,6 +18,7 @@ from sixfold.context import BatchContext
 from sixfold.effects import BatchEffects, Effects
 from sixfold.schema_registry import resolver
 from sixfold.state.deduplication import compute_digest
+from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, queues, retry
@@ -257,6 +258,8 @@ class BatchProcessor(Processor):
                 system = tracing.get_messaging_system(self._process.bus_url)
                 call = self._process.tracing.wrap_batch_handler(call, self._function.name, system, effects.records)
             await call(events, effects)
+        except RowKeyError as raised:
+            error = classify_row_key_error(raised, effects.records, events)
         except ATTEMPT_ERRORS as raised:
             error = to_attempt_error(slot, raised)
         slot.started_s = None

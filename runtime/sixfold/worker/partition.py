@@ -18,6 +18,7 @@ from sixfold.bus.base import ROW_BYTES_MAX, Cleanup, NewRecord, Record, Rows, St
 from sixfold.functions import PROGRESS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
+from sixfold.state.expiry import Expiry
 from sixfold.state.row_cache import Tables
 from sixfold.state.table import RowTooLargeError, TableReader
 from sixfold.worker.settings import DEFAULT
@@ -252,16 +253,20 @@ class PartitionState:
         *,
         batch_bytes_max: int = DEFAULT.commit_bytes_max,
         on_timer: Callable[[], None] = lambda: None,
+        table_names: Sequence[str] = (),
+        on_expiry: Callable[[], None] = lambda: None,
     ) -> None:
         """Creates the state of one partition number. Partition `number` of every input topic uses this state.
 
         `batch_bytes_max` limits the bytes of results that are committed together. One record's results are never split.
-        `on_timer` is called when a timer was set.
+        `on_timer` is called when a timer was set, and `on_expiry` when a row of `table_names` may be due for deletion
+        earlier than before.
         """
         self.number = number
         self.reader = reader
         self.tables = Tables(reader)
         self.timers = timers.Timers()
+        self.expiry = Expiry(number, self.tables, table_names)
         self.deduplicator: Deduplicator | None = None
         """Ids of handled events, for delivery "effectively-once"."""
         self.progress: Progress | None = None
@@ -274,6 +279,7 @@ class PartitionState:
         """Keys of the merged records that were left to the next owner, while the partitions are being released."""
         self._batch_bytes_max = batch_bytes_max
         self._on_timer = on_timer
+        self._on_expiry = on_expiry
         self._closed_batches: list[CommitBatch] = []
         self._open_batch = CommitBatch(self)
 
@@ -302,6 +308,8 @@ class PartitionState:
             batch.on_stored.append(on_stored)
         if rows:
             self.tables.stage_writes(rows)
+            if self.expiry.note_writes(rows):
+                self._on_expiry()
             if (timers.TABLE, self.number) in rows:
                 self.timers.apply_writes(rows[timers.TABLE, self.number])
                 self._on_timer()

@@ -14,6 +14,7 @@ from sixfold.context import Context
 from sixfold.effects import Effects
 from sixfold.schema_registry import resolver
 from sixfold.state.deduplication import compute_digest
+from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import retry
@@ -118,10 +119,13 @@ class RecordProcessor(Processor):
         slot.started_s = now_s
         if self._journal is not None:
             self._journal.begin_one(slot.number, item.record, item.partition.journal_number, effects.attempt)
-        if self._process.tracing is None:
-            reply = await self._executor.call(slot, event, effects)
-        else:
-            reply = await self._call_in_span(self._process.tracing, slot, event, effects)
+        try:
+            if self._process.tracing is None:
+                reply = await self._executor.call(slot, event, effects)
+            else:
+                reply = await self._call_in_span(self._process.tracing, slot, event, effects)
+        except RowKeyError as error:
+            raise classify_row_key_error(error, [effects.record], [event]) from None
         if self._function.replies and isinstance(reply, Event):
             Context(effects).reply(reply)
         return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)

@@ -91,17 +91,7 @@ class TimerService:
                 await self._committer.wait_for_capacity()
                 continue
             wait_s = WAIT_S_MAX if next_ms is None else min((next_ms - now_ms) / 1000, WAIT_S_MAX)
-            sleep = self._sleep_until(self._clock.monotonic() + wait_s)
-            waits = [asyncio.ensure_future(sleep), asyncio.ensure_future(self._changed.wait())]
-            try:
-                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for wait in waits:
-                    wait.cancel()
-
-    async def _sleep_until(self, due_s: float) -> None:
-        """Sleeps until a monotonic time. A duration would be wrong, because the clock moves before a task starts."""
-        await self._clock.sleep(due_s - self._clock.monotonic())
+            await clocks.wait_for_event(self._clock, self._changed, wait_s)
 
     def _list_states(self) -> list[PartitionState]:
         """Returns the state of each partition whose timers this worker may fire.

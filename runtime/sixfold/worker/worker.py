@@ -38,6 +38,7 @@ from sixfold.worker.event_time.partition import TimeOrderedPartition
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
+from sixfold.worker.expiry_service import ExpiryService
 from sixfold.worker.fetcher import Fetcher, FetchLock
 from sixfold.worker.merge import Merger, select_merged_topics
 from sixfold.worker.origins import FLOOR_ROW, OriginPartition, stamp_serially
@@ -216,6 +217,7 @@ class Worker:
         self._timer_service = TimerService(
             function, process.clock, self._fetcher.partitions, self._committer, self.counters
         )
+        self._expiry_service = ExpiryService(function, process.clock, self._fetcher.partitions, self._committer)
         self._copartitioning = Copartitioning(function, bus, self.topics)
         self._outputs = OutputValidator(self._copartitioning, settings.result_bytes_max)
         triggers = None
@@ -282,6 +284,8 @@ class Worker:
                     tasks.append(asyncio.create_task(self._merger.run(topic_specs), name=f"{self.function.name} merge"))
                 if self._time is not None:
                     tasks += self._time.start(stopping)
+                if self.function.tables:
+                    tasks.append(asyncio.create_task(self._expiry_service.run(), name=f"{self.function.name} expiry"))
                 stop_tasks: list[asyncio.Task[Any]] = [
                     asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop")
                 ]
@@ -327,6 +331,7 @@ class Worker:
         joining = self._is_assigning or (not self._joined and not self._fetcher.started)
         busy = joining or self._dispatcher.is_busy or not self._committer.is_idle() or self._timer_service.is_overdue
         busy = busy or (self._merger is not None and self._merger.is_busy)
+        busy = busy or self._expiry_service.is_overdue
         due_s = (*self._dispatcher.list_due_times_s(), *self._timer_service.list_retry_times_s())
         if self._time is None:
             return Activity(busy, due_s)
@@ -409,6 +414,7 @@ class Worker:
                 await self._timer_service.load_partition(partition)
                 if isinstance(partition, TimeOrderedPartition) and self._time is not None:
                     self._time.enable(partition)
+        self._expiry_service.wake()
         self._is_assigning = False
         self._joined = True
         self._assignments += 1
@@ -470,6 +476,8 @@ class Worker:
             self._consumer,
             batch_bytes_max=self._settings.commit_bytes_max,
             on_timer=self._timer_service.wake,
+            table_names=self.function.tables,
+            on_expiry=self._expiry_service.wake,
         )
         if self.function.delivery == "effectively-once":
             state.deduplicator = Deduplicator(number, state.tables, self.function.dedupe_s)

@@ -237,7 +237,7 @@ async def test_the_tracker_publishes_a_status_once_a_second_and_resets_for_a_new
         assert {node.node: node.complete_lsn for node in status.nodes} == lsns
         await deliver(harness, ack("a1", 9, epoch=E2, log_epoch=E1, sequence=3), ack("a1", 4, sequence=1))
         row = (await harness.table(track, "volumes"))["default"]
-        assert (row["epoch"], row["durable_lsn"], row["nodes"]["a1"]["ack"]["epoch"]) == (E2, 0, E2)
+        assert (row.epoch, row.durable_lsn, row.nodes["a1"].ack.epoch) == (E2, 0, E2)
 
 
 def build_acceptor(*events: Redo) -> Acceptor[int]:

@@ -80,7 +80,7 @@ def write_stamp(data_dir: Path, *, schemas: tuple[int, ...] = (), **versions: in
 
 
 def newer_tables(sixfold: Sixfold) -> None:
-    write_stamp(sixfold.data_dir, tables=2)
+    write_stamp(sixfold.data_dir, tables=3)
 
 
 def log_of_format(number: int) -> Callable[[Sixfold], None]:
@@ -144,7 +144,7 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 
 CASES = [
-    (newer_tables, "tables", "Sixfold 9.0 has used tables in format 2, expected 1"),
+    (newer_tables, "tables", "Sixfold 9.0 has used tables in format 3, expected 2"),
     (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 2"),
     (log_of_format(3), "bus.log", "has format 3, expected 2; use a newer version"),
     (log_of_format(1), "bus.log", "has format 1, expected 2; use an older version"),

@@ -150,7 +150,7 @@ async def test_failed_records_are_retried_and_then_dead_lettered(
 async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
     error: Exception, attempts_max: int, rows: dict[str, int]
 ) -> None:
-    @function(on=Order, tables=["sums"], retry=Retry(attempts_max=attempts_max), batch=Batch(size=4, window_s=0))
+    @function(on=Order, shared_tables=["sums"], retry=Retry(attempts_max=attempts_max), batch=Batch(size=4, window_s=0))
     async def add(orders: list[Order], ctx: BatchContext) -> None:
         for index, order in enumerate(orders):
             table = ctx[index].table("sums")
@@ -171,7 +171,7 @@ async def test_rows_are_visible_within_a_batch_and_stored_for_handled_records(
 
 
 async def test_records_that_all_fail_after_writing_rows_cost_one_call() -> None:
-    @function(on=Order, tables=["sums"], batch=Batch(size=4, window_s=0))
+    @function(on=Order, shared_tables=["sums"], batch=Batch(size=4, window_s=0))
     async def add(orders: list[Order], ctx: BatchContext) -> None:
         calls.append(len(orders))
         for index in range(len(orders)):
@@ -378,7 +378,7 @@ ROW_CHARS_MAX = ROW_BYTES_MAX - len("row") - len(b"\xdb\x00\x00\x00\x00")
 async def test_a_result_that_is_too_large_fails_only_its_record(
     use: Callable[[Context, Bill], None], record_bytes_max: int, fits: int, large: int, expected_texts: list[str]
 ) -> None:
-    @function(on=Order, emits=[Bill], tables=["kept"])
+    @function(on=Order, emits=[Bill], shared_tables=["kept"])
     async def make(order: Order, ctx: Context) -> None:
         ctx.table("kept").put(str(order.number), 1)
         use(ctx, Bill(number=order.number, text="x" * (large if order.number == 1 else fits)))

@@ -155,7 +155,7 @@ class Shop:
         self.broken = True
         self.positions: list[tuple[str, int, int]] = []
 
-        @function(on=Order, emits=[Bill], tables=["sums"], retry=Retry(attempts_max=1, age_max_s=60), **options)
+        @function(on=Order, emits=[Bill], shared_tables=["sums"], retry=Retry(attempts_max=1, age_max_s=60), **options)
         async def bill(order: Order, ctx: Context) -> None:
             self.positions.append((ctx.record.topic, ctx.record.partition, ctx.record.offset))
             ctx.table("sums").put("last", order.number)

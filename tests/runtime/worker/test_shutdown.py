@@ -207,7 +207,7 @@ async def copy_despite(call: str, errors: list[Exception]) -> tuple[runner.Funct
     """Copies 100 orders on a bus whose `call` raises `errors`. Returns the runner and the number of handler calls."""
     handled: list[int] = []
 
-    @function(on=Order, emits=[Bill], tables=["count"])
+    @function(on=Order, emits=[Bill], shared_tables=["count"])
     async def copy(order: Order, ctx: Context) -> None:
         table = ctx.table("count")
         table.put("n", await table.get("n", 0) + 1)

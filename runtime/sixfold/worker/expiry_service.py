@@ -1,0 +1,100 @@
+"""Deletes the expired rows of a worker's partitions, in small steps between the calls of handlers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import structlog
+
+from sixfold import clock as clocks
+from sixfold.bus.base import BusError, TopicPartition
+from sixfold.functions import AnyFunction
+from sixfold.worker.committer import Committer
+from sixfold.worker.partition import Partition, PartitionState, compute_rows_bytes
+
+WAIT_S_MAX = 3600.0
+"""Longest sleep, because the clock may be set."""
+RETRY_S = 1.0
+"""Wait after a failed read."""
+
+
+class ExpiryService:
+    """Deletes expired rows. `run` does this and must run as a task."""
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        clock: clocks.Clock,
+        partitions: Mapping[TopicPartition, Partition],
+        committer: Committer,
+    ) -> None:
+        self._function = function
+        self._clock = clock
+        self._partitions = partitions
+        self._committer = committer
+        self._changed = asyncio.Event()
+        self._is_failing = False
+
+    def wake(self) -> None:
+        """Makes `run` look for the next due row. Call this after getting partitions, or if a row is due earlier."""
+        self._changed.set()
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether rows are due for deletion, and nothing prevents it."""
+        return not self._is_failing and any(map(self._is_due, self._list_states()))
+
+    async def run(self) -> None:
+        """Deletes expired rows until cancelled."""
+        while True:
+            self._changed.clear()
+            due_states = [state for state in self._list_states() if self._is_due(state)]
+            self._is_failing = False
+            for state in due_states:
+                await self._committer.wait_for_capacity()
+                await self._delete_due_rows(state)
+            if self._is_failing:
+                await self._clock.sleep(RETRY_S)
+            elif due_states:
+                await asyncio.sleep(0)  # reads need not wait, and handlers must get their turn
+            else:
+                await clocks.wait_for_event(self._clock, self._changed, self._compute_wait_s())
+
+    async def _delete_due_rows(self, state: PartitionState) -> None:
+        try:
+            deletions = await state.expiry.collect_deletions(self._get_time_ms(state))
+        except BusError as error:
+            if _is_accepting(state):
+                self._is_failing = True
+                structlog.get_logger().warning(
+                    "cannot read expired rows", action="expiry.failed", function=self._function.name, reason=str(error)
+                )
+            return
+        if deletions and _is_accepting(state):
+            partition, size_bytes = state.partitions[0], sum(map(compute_rows_bytes, deletions.values()))
+            partition.add_output([], deletions, size_bytes)
+            self._committer.add(partition, size_bytes, records=0)
+
+    def _list_states(self) -> list[PartitionState]:
+        states = dict.fromkeys(partition.state for partition in self._partitions.values())
+        return [state for state in states if _is_accepting(state)]
+
+    def _get_time_ms(self, state: PartitionState) -> int:
+        return clocks.now_ms(self._clock)
+
+    def _is_due(self, state: PartitionState) -> bool:
+        next_ms = state.expiry.next_ms
+        return next_ms is not None and next_ms <= self._get_time_ms(state)
+
+    def _compute_wait_s(self) -> float:
+        wait_s = WAIT_S_MAX
+        for state in self._list_states():
+            if (next_ms := state.expiry.next_ms) is not None:
+                wait_s = min(wait_s, (next_ms - self._get_time_ms(state)) / 1000)
+        return wait_s
+
+
+def _is_accepting(state: PartitionState) -> bool:
+    """Whether the worker owns the partitions of `state`, and is not handing them over."""
+    return all(partition.accepting and partition.owned for partition in state.partitions)
