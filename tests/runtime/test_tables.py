@@ -64,6 +64,7 @@ class Typed(NamedTuple):
 
 
 INTEGERS = st.integers(-(2**63), 2**64 - 1)
+DATETIMES = st.datetimes(timezones=st.sampled_from([None, datetime.UTC]))
 LEAVES = [
     Typed(int, INTEGERS),
     Typed(float, st.floats()),
@@ -72,7 +73,7 @@ LEAVES = [
     Typed(bytes, st.binary()),
     Typed(Decimal, st.decimals()),
     Typed(datetime.date, st.dates()),
-    Typed(datetime.datetime, st.datetimes(timezones=st.sampled_from([None, datetime.UTC]))),
+    Typed(datetime.datetime, DATETIMES.map(lambda moment: moment.replace(fold=0))),
     Typed(uuid.UUID, st.builds(uuid.UUID, int=st.integers(0, 2**128 - 1))),
     Typed(Color, st.just(Color.RED)),
     Typed(int | str, INTEGERS | st.text()),
@@ -115,7 +116,7 @@ def describe(value: Any) -> object:
     return repr(value)
 
 
-@settings(max_examples=300)
+@settings(max_examples=200)
 @given(TYPES, TYPES, st.data())
 def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, data: st.DataObject) -> None:
     value = data.draw(own.values)

@@ -91,7 +91,7 @@ def format_type(value_type: Any) -> str:
 
 def _describe(value: object) -> str:
     if isinstance(value, datetime.datetime):
-        return f"the datetime {value} ({value.tzname()})"
+        return f"the datetime {value} (zone {value.tzname()}, fold {value.fold})"
     return f"the {type(value).__name__} {reprlib.repr(value)}"
 
 
@@ -113,7 +113,7 @@ def _find_difference(written: Any, read: Any) -> _Difference | None:
     elif kind is decimal.Decimal:
         is_same = str(written) == str(read)
     elif kind is datetime.datetime or kind is datetime.time:
-        is_same = written == read and written.tzname() == read.tzname()
+        is_same = written == read and written.tzname() == read.tzname() and written.fold == read.fold
     else:
         is_same = written == read
     return None if is_same else _Difference(written, read)

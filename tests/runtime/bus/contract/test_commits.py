@@ -283,6 +283,18 @@ async def test_an_invalid_commit_stores_nothing(
     assert await read_values(bus, topic) == []
 
 
+async def test_a_scan_returns_the_first_rows_of_a_range(bus: Bus, names: naming.Names) -> None:
+    topic, long = await create_topic(bus, names("t")), b"k" * 480
+    keys = [b"", b"a", b"a\0", b"b", long, long + b"a", long + b"b", b"\xff", b"\xff\0"]
+    async with bus.assign([TopicPartition(topic, 0)], group=names("g")) as consumer:
+        await put(consumer, topic, 0, dict.fromkeys(keys, b""))
+        for start in keys:
+            for end in (*keys, None):
+                expected = [(key, b"") for key in keys if start <= key and (end is None or key < end)]
+                for limit in (0, 1, 2, None):
+                    assert await consumer.scan_rows("table", 0, start=start, end=end, limit=limit) == expected[:limit]
+
+
 async def test_all_rows_of_a_table_are_sorted_by_their_keys(bus: Bus, names: naming.Names) -> None:
     """Thousands of them, with any bytes as keys."""
     topic = await create_topic(bus, names("t"))
