@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import dataclasses
 import datetime
@@ -303,6 +304,31 @@ async def test_expired_rows_are_deleted_without_an_event() -> None:
         assert await harness.table(remember, "recent") == {"7": Sale(shop="7", cents=0)}
         await harness.advance(25)
         assert list(await harness.table_rows(remember, "recent")) == [b"7"]
+
+
+async def test_with_time_order_rows_expire_by_origin() -> None:
+    """The history is older than the clock. Deleting by the clock would remove rows that its next events must see."""
+
+    @function(on=Sale, tables={"recent": int, "counts": int}, ordering="time")
+    async def count(sale: Sale, ctx: Context) -> None:
+        recent = ctx.table("recent", int)
+        in_a_row = await recent.get(sale.shop, 0) + 1
+        recent.put(sale.shop, in_a_row, ttl_s=100)
+        ctx.table("counts").put(f"{sale.shop}/{sale.cents}", in_a_row)
+        await asyncio.sleep(0)  # lets the deletion run
+
+    async with Harness(count) as harness:
+        now = datetime.datetime.fromtimestamp(harness.clock.now(), datetime.UTC)
+        times_s = [*range(0, 30 * 99, 99), 29 * 99 + 100]
+        for time_s in times_s:
+            await harness.publish(Sale(shop="a", cents=time_s), origin=now + datetime.timedelta(seconds=time_s - 9000))
+        await harness.publish(Sale(shop="b"))
+        await harness.until_idle()
+        counts = await harness.table(count, "counts")
+        assert [counts[f"a/{time_s}"] for time_s in times_s] == [*range(1, 31), 1]
+        assert await harness.table(count, "recent") == {"b": 1}
+        await harness.advance(125)
+        assert await harness.table_rows(count, "recent") == {}
 
 
 async def test_an_event_gets_only_the_rows_of_its_key() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import structlog
 
@@ -11,6 +11,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import BusError, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.worker.committer import Committer
+from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.partition import Partition, PartitionState, compute_rows_bytes
 
 WAIT_S_MAX = 3600.0
@@ -28,17 +29,25 @@ class ExpiryService:
         clock: clocks.Clock,
         partitions: Mapping[TopicPartition, Partition],
         committer: Committer,
+        on_step: Callable[[], None],
     ) -> None:
+        """`on_step` is called after each step, which changes when the next row is due."""
         self._function = function
         self._clock = clock
         self._partitions = partitions
         self._committer = committer
+        self._on_step = on_step
         self._changed = asyncio.Event()
         self._is_failing = False
 
     def wake(self) -> None:
         """Makes `run` look for the next due row. Call this after getting partitions, or if a row is due earlier."""
         self._changed.set()
+
+    def wake_if_due(self, state: PartitionState) -> None:
+        """Calls `wake` if rows of `state` are due. With time order, call this whenever its frontier may have moved."""
+        if self._is_due(state):
+            self.wake()
 
     @property
     def is_overdue(self) -> bool:
@@ -54,6 +63,7 @@ class ExpiryService:
             for state in due_states:
                 await self._committer.wait_for_capacity()
                 await self._delete_due_rows(state)
+                self._on_step()
             if self._is_failing:
                 await self._clock.sleep(RETRY_S)
             elif due_states:
@@ -81,7 +91,10 @@ class ExpiryService:
         return [state for state in states if _is_accepting(state)]
 
     def _get_time_ms(self, state: PartitionState) -> int:
-        return clocks.now_ms(self._clock)
+        """Returns the time up to which rows may be deleted. With time order, waiting events must still see theirs."""
+        if self._function.ordering != "time":
+            return clocks.now_ms(self._clock)
+        return state.progress.time_ms if isinstance(state.progress, Sequencer) else 0
 
     def _is_due(self, state: PartitionState) -> bool:
         next_ms = state.expiry.next_ms
@@ -89,6 +102,8 @@ class ExpiryService:
 
     def _compute_wait_s(self) -> float:
         wait_s = WAIT_S_MAX
+        if self._function.ordering == "time":
+            return wait_s  # see `wake_if_due`
         for state in self._list_states():
             if (next_ms := state.expiry.next_ms) is not None:
                 wait_s = min(wait_s, (next_ms - self._get_time_ms(state)) / 1000)

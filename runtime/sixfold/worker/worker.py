@@ -217,7 +217,9 @@ class Worker:
         self._timer_service = TimerService(
             function, process.clock, self._fetcher.partitions, self._committer, self.counters
         )
-        self._expiry_service = ExpiryService(function, process.clock, self._fetcher.partitions, self._committer)
+        self._expiry_service = ExpiryService(
+            function, process.clock, self._fetcher.partitions, self._committer, self._on_expiry_step
+        )
         self._copartitioning = Copartitioning(function, bus, self.topics)
         self._outputs = OutputValidator(self._copartitioning, settings.result_bytes_max)
         triggers = None
@@ -257,6 +259,7 @@ class Worker:
                 bus_clock=bus_clock,
                 submit=self._dispatcher.submit,
                 on_change=on_change,
+                on_advanced=self._expiry_service.wake_if_due,
             )
         elif process.topology.forwards_origin(function.name):
             self._partition_class = OriginPartition
@@ -465,6 +468,10 @@ class Worker:
     def list_calls(self) -> Sequence[tuple[float, WorkerSlot]]:
         """The running calls of the handler, each with its start time."""
         return self._dispatcher.list_calls()
+
+    def _on_expiry_step(self) -> None:
+        if self._time is not None:
+            self._time.wake()
 
     def _get_or_create_state(self, number: int) -> PartitionState:
         """Returns the state that partition `number` of all input topics shares. Creates the state if necessary."""

@@ -22,7 +22,7 @@ from sixfold.worker.event_time.partition import TimeOrderedPartition
 from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Round, Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.origins import OriginReader
-from sixfold.worker.partition import Partition
+from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.settings import WorkerSettings
 
 IDLE_AFTER_S = 5.0
@@ -50,6 +50,7 @@ class TimeCoordinator:
         bus_clock: clocks.Clock,
         submit: Callable[[Partition, Sequence[Record]], None],
         on_change: Callable[[], None],
+        on_advanced: Callable[[PartitionState], None],
     ) -> None:
         self._function = function
         self._process = process
@@ -61,6 +62,7 @@ class TimeCoordinator:
         self._bus_clock = bus_clock
         self._submit = submit
         self._on_change = on_change
+        self._on_advanced = on_advanced
         self._delay_ms = math.ceil(rounds.compute_delay_s(function, process.topology) * 1000)
         self._is_awaited = process.topology.forwards_origin(function.name)
         self._has_feedback = bool(function.feedback_topics)
@@ -137,10 +139,10 @@ class TimeCoordinator:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the clock allows records, windows or timers that are not done yet."""
+        """Whether the clock allows records, windows, timers or deletions of rows that are not done yet."""
         mark_ms = self._read_mark_ms()
         for sequencer in self._sequencers.values():
-            times = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms())
+            times = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms(), sequencer.find_next_expiry_ms())
             is_unknown = len(sequencer.windows_due_ms) < len(self._function.windows)
             if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times):
                 return True
@@ -162,7 +164,11 @@ class TimeCoordinator:
         needed: list[int] = []
         for sequencer in self._sequencers.values():
             if sequencer.round is None:
-                times = [sequencer.find_first_record_ms(), sequencer.find_next_due_ms()]
+                times = [
+                    sequencer.find_first_record_ms(),
+                    sequencer.find_next_due_ms(),
+                    sequencer.find_next_expiry_ms(),
+                ]
                 if self._is_awaited:
                     times.append(0)  # a downstream function needs the frontier, also without records
                 needed += [max(time_ms, sequencer.mark_ms + 1) for time_ms in times if time_ms is not None]
@@ -245,6 +251,7 @@ class TimeCoordinator:
                 for sequencer in list(self._sequencers.values()):
                     if sequencer.is_accepting and not stopping.is_set():
                         await self._step(sequencer)
+                        self._on_advanced(sequencer.state)
                 failures = 0
             except (BusUnavailableError, FencedError, errors.TemporaryError) as error:
                 failures += 1

@@ -160,6 +160,16 @@ class Sequencer:
         times = [due_ms for due_ms in (*self.windows_due_ms.values(), self.state.timers.next_ms) if due_ms is not None]
         return min(times, default=None)
 
+    @property
+    def time_ms(self) -> int:
+        """The time of the frontier. No handler will get an earlier time, except for a straggler."""
+        return origin.get_time_us(self.frontier) // 1000
+
+    def find_next_expiry_ms(self) -> int | None:
+        """Returns the time that the frontier must reach before the next row can be deleted; None if none waits for it."""
+        next_ms = self.state.expiry.next_ms
+        return next_ms if next_ms is not None and next_ms > self.time_ms else None
+
     def find_first_record_ms(self) -> int | None:
         """Returns the earliest mark at which a waiting record is released; None if none waits for a mark."""
         key = self.buffer.first_key
