@@ -89,6 +89,7 @@ async def test_the_shop_example_stores_sums_reminds_and_replies() -> None:
         assert {event.order_id for event in await harness.emitted(shop.OrderStored)} == {"o-0", "o-1", "o-2", "o-4"}
         (letter,) = await harness.dead_letters(shop.store)
         assert letter.error_message == "o-3 has a negative amount"
+        await harness.advance(70)
         (closed,) = await harness.emitted(shop.TakingsClosed)
         assert (closed.shop, closed.minute_ms, closed.total_cents) == ("oslo", minute, 800)
         await deliver(harness, *(shop.OrderPaid(order_id=order_id) for order_id in ("o-0", "o-2")))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import json
+import operator
 import os
 import stat
 from pathlib import Path
@@ -16,12 +17,13 @@ from msgspec.structs import replace
 from tests.runtime.sample_events import Bill, batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Function, PermanentError, function, publisher
+from sixfold import Context, Event, Function, PermanentError, Tumbling, function, publisher
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicPartition
 from sixfold.devtools import recording, replay
 from sixfold.devtools.dry_run import DryRun
 from sixfold.devtools.shadow import Shadow
+from sixfold.errors import UsageError
 from sixfold.testing import Harness
 from sixfold.worker import retry
 from sixfold_events.type_registry import TypeRegistry
@@ -89,6 +91,39 @@ async def test_replay_of_late_records_finds_no_difference() -> None:
             await deliver(harness, replace(record, timestamp_ms=clocks.now_ms(harness.clock) - 9000 + at_ms))
         recorded = await record_function(harness, summing())
     assert await compare_replay(recorded, summing()) == ([], 2)
+
+
+def summing_minutes(*, factor: int = 1) -> Function[..., Any]:
+    """A version of a function with a window. An event's `cents` are also its time, in seconds."""
+    minutes = Tumbling(
+        name="minutes",
+        size_s=60,
+        initial=0,
+        add=operator.add,
+        result=lambda window: Summed(who=window.key, cents=window.value * factor),
+    )
+
+    @function(on=Paid, emits=Summed, name="summing", windows=minutes)
+    async def handler(event: Paid, ctx: Context) -> None:
+        await ctx.window(minutes).add(event.who, event.cents * 1000, event.cents)
+
+    return handler
+
+
+async def test_replay_closes_the_same_windows_and_finds_the_same_late_events() -> None:
+    async with Harness(summing_minutes(), allow_dead_letters=True) as harness:
+        await deliver(harness, Paid(who="a", cents=10), Paid(who="a", cents=20))
+        await harness.advance(45)
+        await deliver(harness, Paid(who="a", cents=30), Paid(who="a", cents=70))
+        assert await harness.emitted(Summed) == [Summed(who="a", cents=30)]
+        (letter,) = await harness.dead_letters(summing_minutes())
+        assert "is late" in letter.error_message
+        recorded = await record_function(harness, summing_minutes())
+        with pytest.raises(UsageError, match="sixfold replay"):
+            Shadow(summing_minutes(), summing_minutes(), harness.process, identifier="1")
+    assert await compare_replay(recorded, summing_minutes()) == ([], 4)
+    (difference,), _ = await compare_replay(recorded, summing_minutes(factor=2))
+    assert (difference.what, difference.actual[0]["data"]["cents"]) == ("windows", 60)
 
 
 def test_a_structured_cloudevent_has_the_id_in_its_body() -> None:

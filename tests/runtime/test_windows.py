@@ -14,13 +14,15 @@ import msgspec
 import pytest
 from tests.runtime.sample_events import Bill, Order, StoredRows
 
-from sixfold import ClosedWindow, Context, Hopping, LateEventError, Session, Sliding, Tumbling, function
+from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function
+from sixfold.bus import TopicSpec
 from sixfold.errors import DeclarationError
 from sixfold.functions import FunctionDefinitionError
 from sixfold.state import windows
 from sixfold.state.codec import RowValueError
 from sixfold.state.table import RowKeyError, Table
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window, WindowError
+from sixfold.testing import Harness, ManualClock
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"
@@ -178,6 +180,53 @@ async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
         await partition.advance(NOW_MS + 1000)
         assert sorted(partition.closed) == sorted(model.closed), seed
         assert [row for row, data in partition.stored.rows.items() if data is not None] == [b"progress"], seed
+
+
+class Reading(Event, topic="windows.readings", key="meter"):
+    meter: str
+    at_ms: int
+    amount: int
+
+
+class Usage(Event, topic="windows.usage", key="meter"):
+    meter: str
+    start_ms: int
+    end_ms: int
+    amount: int
+
+
+def to_usage(window: ClosedWindow) -> Usage:
+    return Usage(meter=window.key, start_ms=window.start_ms, end_ms=window.end_ms, amount=int(window.value))
+
+
+@each_kind
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: int) -> None:
+    if not isinstance(spec, Sliding):
+        spec = dataclasses.replace(spec, result=to_usage)
+    aggregates: list[Any] = []
+
+    @function(on=Reading, windows=spec, emits=Usage)
+    async def measure(reading: Reading, ctx: Context) -> None:
+        aggregates.append(LATE)
+        aggregates[-1] = await ctx.window(spec).add(reading.meter, reading.at_ms, Decimal(reading.amount))
+
+    arrivals, model, expected = generate_arrivals(random.Random(seed)), Model(spec), []
+    for now_ms in range(NOW_MS, arrivals[-1].origin_ms + 50):
+        model.tick(now_ms)
+        expected += [model.add(event) for event in arrivals if event.origin_ms == now_ms]
+    clock = ManualClock(NOW_MS / 1000 + 0.5)
+    topics = [TopicSpec(name="windows.readings", partitions=1)]
+    async with Harness(measure, clock=clock, topics=topics, allow_dead_letters=True) as harness:
+        for event in arrivals:
+            origin = datetime.datetime.fromtimestamp(event.origin_ms / 1000, datetime.UTC)
+            await harness.publish(Reading(meter=event.key, at_ms=event.at_ms, amount=int(event.value)), origin=origin)
+        await harness.advance(5)
+        assert aggregates == expected
+        assert len(await harness.dead_letters(measure)) == expected.count(LATE)
+        by_amount = operator.attrgetter("amount", "start_ms")
+        results = sorted(await harness.emitted(Usage), key=by_amount)
+        assert results == sorted((to_usage(window) for _, window in model.closed), key=by_amount)
 
 
 @each_kind

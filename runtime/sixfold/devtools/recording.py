@@ -360,12 +360,14 @@ async def list_source_partitions(bus: Bus, function: AnyFunction) -> list[TopicP
 
 async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[base.Record]:
     causes, output_ids = {get_event_id(record).encode() for record in records}, set()
+    window_causes = tuple(f"{spec.name}/".encode() for spec in function.windows)
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
     partitions = await list_partitions(bus, list_output_topics(function)) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
     async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)
-        if not is_output(record, function.name) or headers.get("ce_causationid") not in causes:
+        cause = headers.get("ce_causationid") or b""
+        if not is_output(record, function.name) or not (cause in causes or cause.startswith(window_causes)):
             continue
         if headers["ce_id"] not in output_ids:  # a redelivery emits the same event again
             output_ids.add(headers["ce_id"])

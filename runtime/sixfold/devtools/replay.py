@@ -3,6 +3,7 @@
 Records are handled sorted by time, and in order within each partition. A batch function gets `Batch.size` records of
 one partition. `ctx.clock` shows the record's time, and a sleep advances it. Ids are derived from the records' original
 positions. Timers fire before the first record with a later time, or at the end of the recording. Nothing is retried.
+A time-ordered function gets the records in the order of their origins, and its windows close between them.
 
 A recording also has table rows. If they were saved before its records were handled, the replay starts with these rows.
 If they are the result of exactly its records, from the start of the log, the replay starts with empty tables and must
@@ -24,13 +25,15 @@ from typing import Any
 
 import msgspec
 
-from sixfold import encryption, errors
+from sixfold import encryption, errors, origin, publisher
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.devtools import dry_run, recording
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import rows as state_rows
-from sixfold.state import timers
+from sixfold.state import timers, windows
+from sixfold.worker.event_time.triggers import WINDOWS_PER_STEP
+from sixfold.worker.origins import OriginReader
 from sixfold_events import DecodeError, cloudevents
 from sixfold_events.type_registry import TypeRegistry
 
@@ -84,6 +87,8 @@ class Replay:
     """Final table rows by `TABLE/PARTITION` and key."""
     timers: list[dict[str, Any]] = field(default_factory=list)
     """Timers that did not fire before the end."""
+    windows: list[dict[str, Any]] = field(default_factory=list)
+    """Results of the windows that closed."""
     notes: list[str] = field(default_factory=list)
 
 
@@ -152,6 +157,7 @@ class _Replayer:
     ) -> None:
         self._capture = capture
         self._function = function
+        self._process = process
         self._registry = process.registry
         self._clock = clock
         self._dry_run = dry_run.DryRun(function, process)
@@ -162,13 +168,16 @@ class _Replayer:
     async def run(self) -> Replay:
         self._load_initial_state()
         for chunk in self._iter_chunks():
-            now_ms = chunk[-1].timestamp_ms
+            now_ms = _get_time_ms(chunk[-1])
+            for spec in self._function.windows:
+                await self._close_windows(spec, chunk[0].partition, _get_time_ms(chunk[0]))
             self._fire(now_ms)
             self._clock.advance_to(now_ms)
             for result in await self._dry_run.call(chunk):
                 self._dry_run.commit([result])
                 self._add_result(result)
         self._fire(self._capture.head.captured_ms)
+        await self._close_last_windows()
         for (table, number), written in sorted(self._dry_run.rows.written.items()):
             stored = await written.scan(None, table, number, start=b"", end=None, limit=None)
             visible = state_rows.list_visible(stored, self._capture.head.captured_ms)
@@ -207,6 +216,9 @@ class _Replayer:
                 f"{self._function.name} consumes none of the captured topics ({recorded_topics}), so there is nothing "
                 "to compare; name the recorded function, or record this one"
             )
+        if self._function.ordering == "time":
+            yield from ([record] for record in self._sort_by_origin(records))
+            return
         size = 1 if self._function.batch is None else self._function.batch.size
         batches: dict[tuple[str, int], list[Record]] = defaultdict(list)
         for record in records:
@@ -216,6 +228,43 @@ class _Replayer:
                 yield list(batch)
                 batch.clear()
         yield from [batch for batch in batches.values() if batch]
+
+    def _sort_by_origin(self, records: Sequence[Record]) -> list[Record]:
+        """Gives the records their origins. Any valid header counts, because a recording has no topology."""
+        readers: dict[tuple[str, int], OriginReader] = {}
+        stamped = []
+        for record in records:
+            inherited = dict(record.headers).get(origin.HEADER)
+            if inherited is not None and origin.parse_writer(inherited, record.timestamp_ms) is not None:
+                stamped.append(msgspec.structs.replace(record, origin=inherited))
+                continue
+            partition = record.topic, record.partition
+            if partition not in readers:
+                readers[partition] = OriginReader(self._function, self._process, record.topic, floor_us=0)
+            stamped.append(readers[partition].stamp(record))
+        return sorted(stamped, key=lambda record: record.origin)
+
+    async def _close_windows(self, spec: windows.Spec, number: int, now_ms: int) -> None:
+        """Closes the windows of the partition `number` that are due by `now_ms`."""
+        table = windows.open_table(spec, number, self._dry_run.rows)
+        while (due_ms := await windows.find_next_due_ms(spec, table)) is not None and due_ms <= now_ms:
+            for window in await windows.close_due(spec, table, due_ms, WINDOWS_PER_STEP):
+                if (event := spec.result(window)) is not None:
+                    record = publisher.create_record(encryption.redact(event), source="/replay", clock=self._clock)
+                    self._result.windows.append(extract_comparable_fields(record, self._registry))
+        self._dry_run.rows.apply_writes({(spec.name, number): table.writes()})
+
+    async def _close_last_windows(self) -> None:
+        """Closes the windows that are due at the end of the recording, unless the recorded function had not yet."""
+        recorded = dry_run.OverlayTables()
+        recorded.apply_writes(recording.group_rows(self._capture.rows))
+        for number, timing in sorted(compute_snapshot_timing(self._capture).items()):
+            for spec in self._function.windows:
+                end_ms = self._capture.head.captured_ms
+                open_due_ms = await windows.find_next_due_ms(spec, windows.open_table(spec, number, recorded))
+                if timing is SnapshotTiming.AFTER and open_due_ms is not None:
+                    end_ms = min(end_ms, open_due_ms - 1)
+                await self._close_windows(spec, number, end_ms)
 
     def _add_result(self, result: dry_run.DryRunResult) -> None:
         record = result.record
@@ -249,6 +298,10 @@ class _Replayer:
             record = timer.record()
             cause = cloudevents.parse_attributes(record.headers).causation_id
             self._result.outputs[cause].append(extract_comparable_fields(record, self._registry))
+
+
+def _get_time_ms(record: Record) -> int:
+    return origin.get_time_us(record.origin) // 1000 if record.origin else record.timestamp_ms
 
 
 def serialize_timers(pending: Iterable[timers.Timer], registry: TypeRegistry) -> list[dict[str, Any]]:
@@ -302,11 +355,15 @@ class Expectation(msgspec.Struct, frozen=True, kw_only=True):
     """Final table rows by TABLE/PARTITION and key."""
     timers: list[dict[str, Any]] = []
     """Timers that must not have fired at the end."""
+    windows: list[dict[str, Any]] = []
+    """Results of closed windows."""
 
 
 def to_expectation(function: str, replay: Replay) -> Expectation:
     """Creates the expected results for later replays of `function` from the actual results of `replay`."""
-    return Expectation(function=function, records=replay.outcomes, rows=replay.rows, timers=replay.timers)
+    return Expectation(
+        function=function, records=replay.outcomes, rows=replay.rows, timers=replay.timers, windows=replay.windows
+    )
 
 
 def write(path: Path, expected: Expectation) -> None:
@@ -331,7 +388,7 @@ def read(path: Path) -> Expectation:
 
 
 def compare_with_expected(expected: Expectation, replay: Replay) -> list[Difference]:
-    """Compares `replay` with expected results: each record's outcome, then the final rows and timers."""
+    """Compares `replay` with expected results: each record's outcome, then the final rows, windows and timers."""
     differences: list[Difference] = []
     # As in the file, where a tuple is a list and NaN is null.
     actual = msgspec.json.decode(msgspec.json.encode(to_expectation(expected.function, replay)), type=Expectation)
@@ -345,6 +402,7 @@ def compare_with_expected(expected: Expectation, replay: Replay) -> list[Differe
         for name in dry_run.Outcome.__struct_fields__:
             differences += _compare_items(position, name, _as_list(getattr(old, name)), _as_list(getattr(new, name)))
     differences += _compare_rows(expected.rows, actual.rows)
+    differences += _compare_items("", "windows", expected.windows, actual.windows)
     return differences + _compare_items("", "timers", expected.timers, actual.timers)
 
 
@@ -354,8 +412,8 @@ def compare_with_recorded(
     """Compares `replay` with what the function did when `capture` was recorded.
 
     Returns the differences and the number of compared records. Records that the function had not handled yet are
-    skipped. A record must fail in the replay exactly if it became a dead letter. Final rows and timers are compared
-    only for partitions that were recorded from offset 0 to the function's committed offset.
+    skipped. A record must fail in the replay exactly if it became a dead letter. Final rows, timers and results of
+    windows are compared only for partitions that were recorded from offset 0 to the function's committed offset.
 
     Raises ExpectationError if `capture` is the recording of a topic, not of a function.
     """
@@ -408,6 +466,13 @@ def _compare_final_state(capture: recording.Recording, replay: Replay, registry:
     }
     differences = _compare_rows(rows, actual_rows)
     if after and not others:
+        causes = {recording.get_event_id(line.to_record()) for line in capture.records}
+        window_results = [
+            extract_comparable_fields(output, registry)
+            for output in capture.outputs
+            if cloudevents.parse_attributes(output.headers).causation_id not in causes
+        ]
+        differences += _compare_items("", "windows", window_results, replay.windows)
         differences += _compare_items(
             "", "timers", serialize_timers(recorded_timers, registry), replay.timers, _is_same_timer
         )

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import errors
 from sixfold.bus.base import Consumer, Position, Record, TopicPartition
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replay import Difference, extract_comparable_fields
@@ -84,7 +85,13 @@ class Shadow:
         """Prepares the comparison of the `new` version of a function with the `running` one.
 
         `on_start` is called once when the comparison starts. `on_difference` is called for each difference.
+        Raises UsageError if a version is ordered by time.
         """
+        if "time" in (new.ordering, running.ordering):
+            raise errors.UsageError(
+                f'{running.name}: a shadow handles events as they arrive, so it cannot compare ordering="time"; use '
+                "`sixfold record` and `sixfold replay`"
+            )
         self.group = f"{running.name}.shadow.{identifier}"
         """Its consumer group, for which no offset is ever committed."""
         self.report = Report()

@@ -109,7 +109,7 @@ class Triggers:
         self, spec: windows.Spec, window: windows.ClosedWindow, due_ms: int, sequencer: Sequencer
     ) -> list[NewRecord]:
         """Returns the result of a window as a record. The window stands in for the event that a handler would get."""
-        result = None if spec.result is None else spec.result(window)
+        result = spec.result(window)
         if result is None:
             return []
         number = sequencer.state.number
