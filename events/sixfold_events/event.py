@@ -140,14 +140,15 @@ class Tombstone(msgspec.Struct, frozen=True):
         return self.type.__event__
 
 
-def get_key(event: Event | Tombstone) -> bytes | None:
+def get_key(event: Event | Tombstone, field: str | None = None) -> bytes | None:
     """The record key of `event` as UTF-8 bytes. Bytes are unchanged, and an Enum gives its value.
 
-    Returns None if the type declares no key, or if the key's field is None.
+    `field` names the key's field, by default the declared one. Returns None if there is no such field, or if its value
+    is None.
     """
     if isinstance(event, Tombstone):
         return event.key.encode(errors="surrogateescape")
-    field = event.__event__.key
+    field = field or event.__event__.key
     if field is None:
         return None
     value = getattr(event, field)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from sixfold.app import App
     from sixfold.context import BatchContext, Context
     from sixfold.errors import PermanentError, SixfoldError, TemporaryError
-    from sixfold.functions import Batch, Breaker, Function, Retry, function
+    from sixfold.functions import ALL, Batch, Breaker, Function, Retry, function
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
     from sixfold.state.table import Table
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from sixfold_events import EncryptedValue, Event, Field, Tombstone
 
 __all__ = [
+    "ALL",
     "App",
     "Batch",
     "BatchContext",
@@ -51,7 +52,7 @@ _EXPORTS = {
     "sixfold.app": ("App",),
     "sixfold.context": ("BatchContext", "Context"),
     "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
-    "sixfold.functions": ("Batch", "Breaker", "Function", "Retry", "function"),
+    "sixfold.functions": ("ALL", "Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("ClosedWindow", "Hopping", "LateEventError", "Session", "Sliding", "Tumbling"),

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import sixfold_events
-from sixfold import extras, topics
+from sixfold import extras, key_by, topics
 from sixfold.bus.base import TopicSpec
 from sixfold.capability import (
     Capability,
@@ -60,7 +60,7 @@ class Catalog:
 
     @functools.cached_property
     def functions(self) -> dict[str, AnyFunction]:
-        """Functions by name.
+        """Functions by name, including those that `key_by=` adds.
 
         Raises CapabilityError if two have the same name, as they would share a consumer group, or if a service has the
         name of a function or of another service.
@@ -76,24 +76,28 @@ class Catalog:
             if functions.setdefault(function.name, function) is not function:
                 raise CapabilityError(f"a capability already has a function {function.name}; rename yours with name=")
         _ = self.services  # compares their names with those of the functions
-        return functions
+        return {function.name: function for function in key_by.expand(functions.values())}
 
     @functools.cached_property
     def declared(self) -> tuple[DeclaredFunction, ...]:
         """The declarations of all functions, without their code."""
+        user_names = {function.name for function in key_by.expand(self.user_functions)}
         return tuple(
             DeclaredFunction(
                 name=function.name,
                 summary=function.summary,
                 on=tuple(cls.__event__.type for cls in function.on),
                 topics=function.topics,
-                emits=tuple(cls.__event__.type for cls in function.emits),
+                emits=tuple(
+                    cls.__event__.type
+                    for cls in (function.on if isinstance(function, key_by.KeyByFunction) else function.emits)
+                ),
                 ordering=function.ordering,
                 concurrency=function.concurrency,
                 attempts_max=function.retry.attempts_max,
                 timeout_s=function.timeout_s,
                 dead_letter_topic=function.dead_letter_topic,
-                is_user_function=function in self.user_functions,
+                is_user_function=function.name in user_names,
             )
             for function in self.functions.values()
         )

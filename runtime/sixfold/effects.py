@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import encryption, origin, publisher, request_reply, topics
+from sixfold import encryption, key_by, origin, publisher, request_reply, topics
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -56,6 +56,8 @@ class Effects(msgspec.Struct, eq=False):
     timers: dict[str, ScheduledEvent | None] = {}
     """Timers by name. None cancels a timer."""
     reply: Event | None = None
+    copies: Sequence[NewRecord] = ()
+    """The copies of `record` that a function `NAME.key-by` writes."""
     _tables: dict[str, Table[Any]] = {}
     _attributes: cloudevents.Attributes | None = None
 
@@ -132,13 +134,14 @@ class Effects(msgspec.Struct, eq=False):
 
         Their ids are derived from the handled event, so a retry gives the same ids.
         """
-        if not self.emitted and self.reply is None:
+        if not self.emitted and self.reply is None and not self.copies:
             return []
         clock = self.process.clock
         records = [
             self._encode(event, index, clocks.next_time_us(clock), headers)
             for index, (event, headers) in enumerate(self.emitted)
         ]
+        records += self.copies
         if self.record.origin and self.process.topology.forwards_origin(self.function.name):
             records = [self._add_origin(record, index) for index, record in enumerate(records)]
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
@@ -197,6 +200,8 @@ class Effects(msgspec.Struct, eq=False):
     def _derive_id(self, index: int) -> str:
         record = self.record
         cause = cloudevents.build_source_key(record.topic, record.partition, record.offset, self.attributes)
+        if self.function.key_by and key_by.is_broadcast(self.function, record):
+            cause += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
         return cloudevents.derive_event_id(self.function.name, cause, index)
 
 

@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import enum
 import fnmatch
 import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
 
 from sixfold import errors, filters, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.state import codec
 from sixfold_events import Event
+from sixfold_events.event import get_encrypted_fields
 from sixfold_events.types.system import ScheduleFired
 
 if TYPE_CHECKING:
@@ -127,7 +129,8 @@ def accepts_event_and_context(handler: Callable[..., Any]) -> bool:
     return True
 
 
-INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog")
+BY_KEY_SUFFIX = ".by-key"
+INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog", BY_KEY_SUFFIX)
 """Suffixes of topics that belong to a function. Topic patterns do not match them."""
 DEDUPE_S = 300.0
 """Five minutes, the deduplication interval of SQS FIFO queues."""
@@ -147,6 +150,17 @@ DecryptErrorPolicy = Literal["error", "keep"]
 Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
 StartName = Literal["earliest", "latest"]
 TableDeclaration = str | Sequence[str] | Mapping[str, Any]
+
+
+class Broadcast(enum.Enum):
+    """The type of `ALL`."""
+
+    ALL = "all"
+
+
+ALL: Final = Broadcast.ALL
+"""In `key_by=`, in place of a field: each partition of the function gets every event of this type."""
+KeyBy = Mapping[type[Event], str | Broadcast]
 
 
 class FunctionDefinitionError(errors.SixfoldError, TypeError):
@@ -174,6 +188,9 @@ class Function(Generic[P, R]):
     topic_patterns: tuple[str, ...] = ()
     """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead
     of their own topics."""
+    key_by: KeyBy = field(default_factory=dict)
+    """Event types that the function gets under another key, each with the field that becomes the key, or with `ALL`.
+    The function `NAME.key-by` copies them to the topic `NAME.by-key`."""
     ordering: Ordering = "partition"
     """What is handled in order: the records of a partition, the records of a key, or nothing."""
     delay_s: float = 1.0
@@ -251,7 +268,21 @@ class Function(Generic[P, R]):
         """Topics that the function consumes, without duplicates. With `topic_patterns`, only that of its schedule."""
         if self.topic_patterns:
             return () if self.every is None else (ScheduleFired.__event__.topic,)
-        return tuple(dict.fromkeys((*(cls.__event__.topic for cls in self.on), *self.raw_topics)))
+        return tuple(dict.fromkeys((*map(self.get_input_topic, self.on), *self.raw_topics)))
+
+    def get_input_topic(self, cls: type[Event]) -> str:
+        """Returns the topic from which the function reads the event type `cls`, unless it has `topic_patterns`."""
+        return self.by_key_topic if cls in self.key_by else cls.__event__.topic
+
+    @property
+    def by_key_topic(self) -> str:
+        """Topic from which the function reads the event types in `key_by`."""
+        return self.name + BY_KEY_SUFFIX
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        """Topics of the events that the function emits, without duplicates."""
+        return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits))
 
     @property
     def feedback_topics(self) -> frozenset[str]:
@@ -283,7 +314,7 @@ class Function(Generic[P, R]):
         """Returns the topics that the function consumes, if `names` are the topics on the bus.
 
         These are its declared topics, the topics that match its patterns, and its retry topic if that is used or
-        exists. Patterns do not match dead-letter, retry and changelog topics.
+        exists. Patterns do not match the topics that belong to a function, such as dead-letter topics.
         """
         topics = [
             name
@@ -318,6 +349,7 @@ def function(
     reads: type[Event] | Sequence[type[Event]] = (),
     topics: str | Sequence[str] = (),
     name: str | None = None,
+    key_by: KeyBy | None = None,
     ordering: Ordering | None = None,
     delay_s: float = 1.0,
     concurrency: int = 1,
@@ -349,7 +381,8 @@ def function(
 
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
-    - `ordering`: by default "time" for functions with `windows`, and "partition" for others.
+    - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others.
+    - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
     - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
@@ -374,7 +407,8 @@ def function(
             replies=_to_types(replies),
             reads=_to_types(reads),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
-            ordering=ordering or ("time" if specs else "partition"),
+            ordering=ordering or ("time" if specs or key_by else "partition"),
+            key_by=_to_key_by(key_by),
             delay_s=delay_s,
             concurrency=concurrency,
             retry=retry or Retry(),
@@ -431,6 +465,16 @@ def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
                 f"windows= contains {spec!r}, expected Tumbling(…), Hopping(…), Sliding(…) or Session(…)"
             )
     return cast("tuple[Spec, ...]", specs)
+
+
+def _to_key_by(key_by: object) -> KeyBy:
+    if key_by is None:
+        return {}
+    if not isinstance(key_by, Mapping):
+        raise FunctionDefinitionError(
+            f'key_by={key_by!r}, expected event types with fields, as in {{Order: "customer"}}'
+        )
+    return dict(key_by)
 
 
 def parse_start(start: Start | StartName | datetime.datetime) -> Start:
@@ -492,6 +536,10 @@ _RULES = (
         lambda f: f.ordering == "time" and f.retry.mode == "topic",
         'ordering="time" needs Retry(mode="in_place"), because records from a retry topic arrive out of order',
     ),
+    _Rule(
+        lambda f: bool(f.key_by and f.topic_patterns),
+        "key_by= cannot be combined with topics=; read the matching topics in another function, and emit their events",
+    ),
     _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
     _Rule(
         lambda f: f.delivery == "effectively-once" and f.ordering == "none",
@@ -539,6 +587,7 @@ _RULES = (
 def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     _check_types(function)
+    _check_key_by(function)
     for table in function.tables:
         if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE):
             raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
@@ -574,6 +623,29 @@ def _check_types(function: Function[Any, Any]) -> None:
     for option, literal in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", DecryptErrorPolicy)):
         if (value := getattr(function, option)) not in get_args(literal):
             raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected one of {', '.join(get_args(literal))}")
+
+
+def _check_key_by(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError unless `key_by` has only consumed types, each with `ALL` or a plaintext field."""
+    consumed = [cls for cls in function.on if cls is not ScheduleFired]
+    for cls, key_field in function.key_by.items():
+        if cls not in consumed:
+            names = ", ".join(other.__name__ for other in consumed) or "none"
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= contains {getattr(cls, '__name__', repr(cls))}, expected a type of on=: {names}"
+            )
+        if key_field is ALL:
+            continue
+        if key_field not in cls.__struct_fields__:
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= has {key_field!r} for {cls.__name__}, expected sixfold.ALL or one of its "
+                f"fields: {', '.join(cls.__struct_fields__) or 'none'}"
+            )
+        if key_field in get_encrypted_fields(cls):
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= has the encrypted field {cls.__name__}.{key_field}, but a record's key is "
+                "never encrypted; choose another field"
+            )
 
 
 def _is_within_limits(batch: Batch) -> bool:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from sixfold import key_by
 from sixfold.bus import validation
 from sixfold.bus.base import Bus, Cleanup, TopicSpec
 from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
@@ -84,12 +85,15 @@ def collect_required_topics(
     the topics on the bus, or gets the defaults if it is new. Retry and dead-letter topics accept the largest record of
     their source topics.
     """
-    functions, settings = tuple(functions), resolve_declared_settings(settings, existing)
+    functions, settings = key_by.expand(functions), resolve_declared_settings(settings, existing)
     specs = {spec.name: settings.get(spec.name, spec) for spec in (REPORTS, TICKS, REPLIES, SCHEMAS)}
     names = [cls.__event__.topic for cls in events]
     for function in functions:
-        names += [*function.topics, *(cls.__event__.topic for cls in function.emits)]
+        names += [*function.topics, *function.output_topics]
     topic_specs = {**existing, **settings}
+    for spec in (_build_by_key_spec(function, topic_specs) for function in functions if function.key_by):
+        specs[spec.name] = settings.get(spec.name) or _merge_with_existing(spec, existing.get(spec.name))
+        topic_specs[spec.name] = specs[spec.name]
     specs |= {name: topic_specs.get(name, TopicSpec(name=name)) for name in names if name not in specs}
     # A new dead-letter topic gets its own settings also if a function reads it. If it is shared, the largest size wins.
     sources = {**specs, **topic_specs}
@@ -117,7 +121,7 @@ def resolve_declared_settings(
 
 
 def _merge_with_existing(spec: TopicSpec, current: TopicSpec | None) -> TopicSpec:
-    """Returns the settings that a retry or dead-letter topic should have.
+    """Returns the settings that a retry, dead-letter or `key_by` topic should have.
 
     `current` is the topic's current settings, or None for a new topic. A new topic gets `spec`. An existing topic keeps
     its settings, but its maximum record size is raised to that of `spec`. A topic that the user named in `on_failure`
@@ -126,6 +130,24 @@ def _merge_with_existing(spec: TopicSpec, current: TopicSpec | None) -> TopicSpe
     if current is None or not spec.name.endswith(INTERNAL_TOPIC_SUFFIXES):
         return current or spec  # the topic in `on_failure` may belong to others
     return msgspec.structs.replace(current, record_bytes_max=max(current.record_bytes_max, spec.record_bytes_max))
+
+
+def _build_by_key_spec(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
+    """Returns the settings of the topic from which the function reads the types in its `key_by`.
+
+    It has as many partitions as the function's other topics, or else as the largest topic that is copied. It keeps
+    records as long as the copied topics do, and its size limit has room for another key and more headers.
+    """
+    copied = [topic_specs.get(cls.__event__.topic, TopicSpec(name=cls.__event__.topic)) for cls in function.key_by]
+    sources = _list_source_specs(function, topic_specs)
+    others = [spec for spec in sources if spec.name not in (function.by_key_topic, TICKS.name)]
+    retentions_ms = [spec.retention_ms for spec in copied if spec.retention_ms is not None]
+    return TopicSpec(
+        name=function.by_key_topic,
+        partitions=max(spec.partitions for spec in others or copied),
+        retention_ms=max(retentions_ms) if len(retentions_ms) == len(copied) else None,
+        record_bytes_max=_compute_record_bytes_max(copied) + FAILURE_BYTES,
+    )
 
 
 def retry_topic(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:

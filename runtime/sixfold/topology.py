@@ -6,7 +6,8 @@ processes of an application must agree on this, so each builds its topology from
 An edge leads from a function that emits an event type to each function that consumes it. A function cannot wait for its
 own results, so the edges inside a cycle are ignored. An event on such an edge counts as published from outside, and gets
 a new origin. Edges into and out of a cycle remain. In `a -> b <-> c -> d`, the function `d` awaits `c`, but neither `b`
-nor `a`: what `b` sends to `c` is new input.
+nor `a`: what `b` sends to `c` is new input. The edge from `NAME.key-by` to NAME always remains: a cycle through both is
+broken at the edges that enter `NAME.key-by`.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import graphlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
+from sixfold import key_by
 from sixfold.functions import AnyFunction
 from sixfold_events.types.system import ScheduleFired
 
@@ -26,10 +28,14 @@ class Topology:
     """The graph of an application's functions. Its methods take a function's name; an unknown name has no edges."""
 
     def __init__(self, functions: Iterable[AnyFunction] = ()) -> None:
-        self.functions: Mapping[str, AnyFunction] = {function.name: function for function in functions}
+        self.functions: Mapping[str, AnyFunction] = {function.name: function for function in key_by.expand(functions)}
         """All functions of the application, by name."""
         writers = {name: _find_writers(reader, self.functions.values()) for name, reader in self.functions.items()}
         self._writers = _remove_cycles(writers)
+        for function in self.functions.values():
+            if isinstance(function, key_by.KeyByFunction) and function.target.name in self.functions:
+                target = function.target
+                self._writers[target.name][target.by_key_topic] = frozenset([function.name])
         predecessors = _list_predecessors(self._writers)
         order = tuple(graphlib.TopologicalSorter(predecessors).static_order())
         self._upstream: dict[str, tuple[AnyFunction, ...]] = {}
@@ -70,7 +76,9 @@ def _find_writers(reader: AnyFunction, functions: Iterable[AnyFunction]) -> _Wri
 
 def _list_shared_topics(writer: AnyFunction, reader: AnyFunction) -> Iterator[str]:
     """Yields the topics on which `reader` takes events of `writer`."""
-    consumed_types = {cls.__event__.type for cls in reader.on}
+    consumed_types = {cls.__event__.type for cls in reader.on if cls not in reader.key_by}
+    if isinstance(writer, key_by.KeyByFunction) and writer.target.name == reader.name:
+        yield reader.by_key_topic
     for cls in writer.emits:
         topic = cls.__event__.topic
         if topic in (reader.retry_topic, ScheduleFired.__event__.topic):

@@ -6,7 +6,7 @@ import itertools
 import random
 from collections.abc import Iterator
 
-from sixfold import Context, Event, function
+from sixfold import ALL, Context, Event, function
 from sixfold.functions import AnyFunction, Function
 from sixfold.topology import Topology
 
@@ -95,3 +95,15 @@ def test_topology_equals_model() -> None:
             for topic in TOPICS:
                 writers = {w for w, r in edges if r == name and (w, r, topic) in links}
                 assert topology.get_writers(name, topic) == writers, seed
+
+
+def test_key_by_is_awaited_also_on_a_cycle() -> None:
+    source = function(name="source", on=Rated, emits=[Paid, Sent])(ignore)
+    join = function(name="join", on=[Paid, Sent], key_by={Paid: ALL}, emits=Billed)(ignore)
+    refund = function(name="refund", on=Billed, emits=Paid)(ignore)
+    topology = Topology([join, refund, source])
+    assert [upstream.name for upstream in topology.get_upstream("join")] == ["source", "join.key-by"]
+    assert topology.get_writers("join", "join.by-key") == {"join.key-by"}
+    assert topology.get_writers("join", "graph.payments") == set()
+    assert topology.get_writers("join.key-by", "graph.payments") == {"source"}
+    assert not topology.forwards_origin("refund")

@@ -22,14 +22,16 @@ import yaml
 from rich.markup import escape
 
 from sixfold import bus, encryption
-from sixfold.cli import base, output, schema, topics
+from sixfold.catalog import Catalog
+from sixfold.cli import base, output, schema, topics, user_code
 from sixfold.cli.command import Result, Verbatim, command
 from sixfold.devtools import asyncapi as asyncapi_document
 from sixfold.devtools import event_class
-from sixfold.devtools.kafka_acls import PRINCIPAL, list_required_grants, to_commands, to_strimzi
+from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
 from sixfold.errors import UsageError
 from sixfold.schema_registry import NotRegisteredError
 from sixfold.schema_registry.settings import RegistrySettings
+from sixfold.topology import Topology
 from sixfold_events import DecodeError
 
 
@@ -67,11 +69,14 @@ def acl(
         raise UsageError(f"--principal-template {template!r}: expected a text that starts with User:")
     names = [spec.name for spec in catalog.topics]
     keys = encryption.get_key_topics()
-    acl_grants = [
-        grant
-        for function in selected
-        for grant in list_required_grants(function, names, template=template, key_topics=keys)
-    ]
+    # An installed function and one of the user never await each other, so they are in separate topologies.
+    installed = Topology(Catalog(catalog.capabilities).functions.values())
+    application = user_code.load_topology(base.get_settings(ctx).apps)
+    acl_grants: list[Grant] = []
+    for function in selected:
+        topology = application if function.name in application.functions else installed
+        acl_grants += list_required_grants(function, names, template=template, key_topics=keys, topology=topology)
+    acl_grants = list(dict.fromkeys(acl_grants))
     if output_format is Format.JSON:
         text = f"{msgspec.json.encode(acl_grants).decode()}\n"
     elif output_format is Format.STRIMZI:

@@ -25,10 +25,12 @@ from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress, user_code
 from sixfold.errors import UsageError, unknown_name_error
 from sixfold.functions import AnyFunction, Retry
+from sixfold.key_by import KeyByFunction
 from sixfold.process import Process as HostProcess
 from sixfold.services import Service
 from sixfold.supervisor import entrypoint, formats, function_processes, plan, supervisor_channel
 from sixfold.telemetry import logs
+from sixfold.topology import Topology
 from sixfold.waits import Wait
 
 # `sixfold run --reload`: runs the functions in a child process and restarts it when a source file changes.
@@ -311,7 +313,7 @@ def run(
     _claim_data_dir(cli_settings.data_dir, cli_settings.bus_url)
     if handler is None and _needs_child_processes(functions, processes):
         raise typer.Exit(_run_child_processes(functions, references, cli_settings, processes, run_all=run_all))
-    worker = _build_worker_entrypoint(functions, cli_settings, run_all=run_all)
+    worker = _build_worker_entrypoint(functions, cli_settings, run_all=run_all, references=references)
     base.serve(entrypoint.run_process(worker))
 
 
@@ -535,7 +537,11 @@ def _select_functions(
     if run_all:
         if requested_names:
             raise _usage_error("--all runs all functions; omit the names")
-        return tuple(function for name, function in catalog.functions.items() if name not in without.split(","))
+        return tuple(
+            function
+            for name, function in catalog.functions.items()
+            if name not in without.split(",") and not isinstance(function, KeyByFunction)
+        )
     if not requested_names:
         raise _usage_error(
             "nothing to run; name functions (`sixfold functions` lists them), a service, or your own file"
@@ -550,8 +556,11 @@ def _select_functions(
 
 
 def _get_function(name: str, catalog: Catalog) -> AnyFunction:
-    if name in catalog.functions:
-        return catalog.functions[name]
+    function = catalog.functions.get(name)
+    if isinstance(function, KeyByFunction):
+        raise _usage_error(f"{name} runs in the process of {function.target.name}; run that function")
+    if function is not None:
+        return function
     raise unknown_name_error(
         "function or service",
         name,
@@ -561,8 +570,13 @@ def _get_function(name: str, catalog: Catalog) -> AnyFunction:
 
 
 def _build_worker_entrypoint(
-    functions: tuple[AnyFunction, ...], cli_settings: base.Settings, *, run_all: bool
+    functions: tuple[AnyFunction, ...], cli_settings: base.Settings, *, run_all: bool, references: Sequence[str] = ()
 ) -> entrypoint.Entrypoint:
+    # The user's functions are one application, and the installed ones are another.
+    if run_all or all(map(_is_installed, functions)):
+        topology = Topology(load_catalog(only=cli_settings.only).functions.values())
+    else:
+        topology = user_code.load_topology(dict.fromkeys([*cli_settings.apps, *references]))
     user_catalog = load_catalog(
         [function for function in functions if not _is_installed(function)], only=cli_settings.only
     )
@@ -570,7 +584,7 @@ def _build_worker_entrypoint(
         name=plan.FUNCTIONS if run_all else "run." + _join_names(functions),
         data_dir=cli_settings.data_dir,
         registry=user_catalog.registry,
-        run=functools.partial(_run_worker, functions, user_catalog, run_all=run_all),
+        run=functools.partial(_run_worker, functions, user_catalog, topology, run_all=run_all),
         bus_url=cli_settings.bus_url,
         is_singleton=False,
         runs_handlers=not run_all and not all(map(_is_installed, functions)),
@@ -586,12 +600,18 @@ def _is_installed(function: AnyFunction) -> bool:
 
 
 async def _run_worker(
-    functions: tuple[AnyFunction, ...], user_catalog: Catalog, process: HostProcess, *, run_all: bool
+    functions: tuple[AnyFunction, ...],
+    user_catalog: Catalog,
+    topology: Topology,
+    process: HostProcess,
+    *,
+    run_all: bool,
 ) -> None:
     from sixfold.aws_lambda import LambdaFunction, invoke
     from sixfold.aws_lambda.execution_environment import open_environments
     from sixfold.worker import runner
 
+    process.topology = topology
     invocable = {function.name: function for function in functions if isinstance(function, LambdaFunction)}
     if run_all:
         functions = (*functions, invoke.build_invoker(functions))

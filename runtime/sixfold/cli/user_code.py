@@ -19,6 +19,7 @@ from sixfold.app import App
 from sixfold.catalog import Catalog
 from sixfold.functions import AnyFunction, Function
 from sixfold.services import Service
+from sixfold.topology import Topology
 
 if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import HandlerReference
@@ -68,10 +69,8 @@ def load_functions(reference: str) -> tuple[AnyFunction, ...]:
     if isinstance(value, App):
         return value.functions
     if isinstance(value, types.ModuleType):
-        apps = [member for member in vars(value).values() if isinstance(member, App)]
-        functions = tuple(function for app in apps for function in app.functions) or capability.find_functions(value)
-        if functions:
-            return tuple(dict.fromkeys(functions))
+        if functions := _list_module_functions(value):
+            return functions
         raise AppReferenceError(f"{reference}: contains no function; decorate one with @function(on=…)")
     if callable(value) and not isinstance(value, type):
         from sixfold.aws_lambda import lambda_function
@@ -79,6 +78,28 @@ def load_functions(reference: str) -> tuple[AnyFunction, ...]:
         summary = lambda_function(value).summary  # raises an error if the handler takes other arguments
         return (lambda_function(replace(resolve_handler(reference), summary=summary)),)
     raise AppReferenceError(f"{reference}: expected a Function, an App or a module, found {type(value).__name__}")
+
+
+def load_topology(references: Iterable[str]) -> Topology:
+    """Returns the topology of the application that `references` name. Raises AppReferenceError.
+
+    A reference to one function stands for its whole module: the functions before and after it run in other processes.
+    """
+    functions: list[AnyFunction] = []
+    for reference in references:
+        named = load_functions(reference)
+        module_path, _, attribute = reference.partition(":")
+        if attribute and _find_plain_handler(reference) is None and isinstance(resolve_reference(reference), Function):
+            functions += _list_module_functions(resolve_reference(module_path))
+        functions += named
+    return Topology(functions)
+
+
+def _list_module_functions(module: types.ModuleType) -> tuple[AnyFunction, ...]:
+    """Returns the functions of the module's apps, or else all its functions."""
+    apps = [member for member in vars(module).values() if isinstance(member, App)]
+    functions = tuple(function for app in apps for function in app.functions) or capability.find_functions(module)
+    return tuple(dict.fromkeys(functions))
 
 
 def _reject_services(reference: str, value: object) -> None:

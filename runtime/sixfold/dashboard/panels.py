@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import capability, errors
+from sixfold import capability, errors, key_by
 from sixfold.bus.base import Record, TopicSpec
 from sixfold.dashboard import blocks, records, state
 from sixfold.dashboard.blocks import (
@@ -135,7 +135,7 @@ class Inventory:
         owners = {
             owned_function.name: owner.name
             for owner in catalog.capabilities
-            for owned_function in capability.load_functions(owner)
+            for owned_function in key_by.expand(capability.load_functions(owner))
         }
         reports = {
             function_report.function: function_report for report in processes for function_report in report.functions
@@ -145,7 +145,7 @@ class Inventory:
             owner = owners.get(status.name, YOURS)
             if function := catalog.functions.get(status.name):
                 consumes = function.resolve_sources(topics) if function.topic_patterns else function.topics
-                emits = tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
+                emits = function.output_topics
                 tables = queries.describe_declared(function)
                 entries[status.name] = FunctionEntry(function, owner, status, consumes, emits, tables)
             elif report := reports.get(status.name):

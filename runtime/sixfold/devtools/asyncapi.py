@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from sixfold import key_by
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.kafka import topic_config
 from sixfold.functions import AnyFunction
@@ -47,7 +48,7 @@ def build_document(
     """
     registry = registry or RegistrySettings()
     specs = {spec.name: spec for spec in topics}
-    flows = [(function, *flow) for function in functions for flow in _list_flows(function, specs)]
+    flows = [(function, *flow) for function in key_by.expand(functions) for flow in _list_flows(function, specs)]
     channels: dict[str, dict[type[Event], None]] = {}
     for _, _, topic, types in flows:
         channels.setdefault(topic, {}).update(dict.fromkeys(types))
@@ -131,9 +132,12 @@ def _list_flows(function: AnyFunction, names: Collection[str]) -> Iterable[tuple
     if function.topic_patterns:
         for topic in (source for source in function.resolve_sources(names) if source != function.retry_topic):
             yield "receive", topic, list(function.on)
-    for action, classes in (("receive", () if function.topic_patterns else function.on), ("send", function.emits)):
-        for topic in dict.fromkeys(cls.__event__.topic for cls in classes):
-            yield action, topic, [cls for cls in classes if cls.__event__.topic == topic]
+    else:
+        for topic in dict.fromkeys(map(function.get_input_topic, function.on)):
+            yield "receive", topic, [cls for cls in function.on if function.get_input_topic(cls) == topic]
+    for topic in function.output_topics:
+        emitted = [cls for cls in function.emits if cls.__event__.topic == topic]
+        yield "send", topic, list(function.on) if isinstance(function, key_by.KeyByFunction) else emitted
     for topic in function.raw_topics:
         yield "receive", topic, []
 

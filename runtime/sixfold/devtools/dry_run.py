@@ -33,7 +33,7 @@ from sixfold.state.overlay import Overlay
 from sixfold.state.table import TableReader
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import retry
-from sixfold.worker.decoder import EventDecoder, RawDecoder
+from sixfold.worker.decoder import create_decoder
 from sixfold.worker.executor import call_in_thread
 from sixfold.worker.partition import Partition
 from sixfold_events import Event, Tombstone, cloudevents
@@ -114,7 +114,7 @@ class DryRun:
         self.function = function
         self.rows = OverlayTables(reader)
         self._process = process
-        self._decoder = RawDecoder(function) if function.raw_topics else EventDecoder(function, process.registry)
+        self._decoder = create_decoder(function, process.registry)
         self._handled_digests: set[int | None] = set()
 
     async def call(self, records: Sequence[Record], *, events: Sequence[Any] | None = None) -> list[DryRunResult]:

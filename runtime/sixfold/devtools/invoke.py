@@ -26,6 +26,7 @@ from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader
 from sixfold_events import DecodeError, Event, cloudevents, json_format
+from sixfold_events.event import get_key
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +86,7 @@ async def invoke(
     for cls in function.emits if emit else ():
         await resolver.get_schema_prefix(process, cls)
     parsed, attributes = read_event(function, event, process=process, event_type=event_type)
-    record = await _to_record(parsed, attributes, process)
+    record = await _to_record(function, parsed, attributes, process)
     async with open_tables(function, [record], process) as rows:
         (result,) = await dry_run.DryRun(function, process, rows).call([record], events=[parsed])
         if result.timers and not allows_timers:
@@ -235,14 +236,18 @@ def encode_input(event: Event, attributes: cloudevents.Attributes) -> NewRecord:
     return publisher.encode(encryption.redact(event), attributes, None)
 
 
-async def _to_record(event: Event, attributes: cloudevents.Attributes, process: Process) -> Record:
-    """Encodes `event` as if it had been read from its topic, in the partition of its key."""
+async def _to_record(
+    function: AnyFunction, event: Event, attributes: cloudevents.Attributes, process: Process
+) -> Record:
+    """Encodes `event` as if `function` had read it, in the partition of its key. Applies the function's `key_by`."""
     message = encode_input(event, attributes)
+    topic, key_field = function.get_input_topic(type(event)), function.key_by.get(type(event))
+    key = get_key(event, key_field) if isinstance(key_field, str) else message.key
     partition = 0
-    if process.bus is not None and message.key is not None:
-        spec = (await process.bus.topics()).get(message.topic)
-        partition = partitioner.select_partition(message.key, spec.partitions) if spec is not None else 0
-    return Record(message.topic, partition, -1, attributes.time_ms, message.key, message.value, list(message.headers))
+    if process.bus is not None and key is not None:
+        spec = (await process.bus.topics()).get(topic)
+        partition = partitioner.select_partition(key, spec.partitions) if spec is not None else 0
+    return Record(topic, partition, -1, attributes.time_ms, key, message.value, list(message.headers))
 
 
 @contextlib.asynccontextmanager

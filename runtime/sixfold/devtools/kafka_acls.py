@@ -15,12 +15,13 @@ from typing import Any, Literal
 
 import msgspec
 
-from sixfold import encryption
+from sixfold import encryption, key_by
 from sixfold.bus.kafka.state import changelog
-from sixfold.functions import NAMED_TIMERS_TABLE, SEEN_TABLE, AnyFunction
+from sixfold.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.schema_registry.announcements import filter_user_types
 from sixfold.state import timers
 from sixfold.topics import REPLIES, REPORTS, SCHEMAS, TICKS
+from sixfold.topology import Topology
 
 PRINCIPAL = "User:{function}"
 """Template of a function's principal."""
@@ -28,6 +29,7 @@ TRANSACTIONS = "sixfold:{group}:"
 """Prefix of a group's transactional ids. There is one for each input partition."""
 _READ = ("Read", "Describe", "DescribeConfigs")
 _WRITE = ("Write", "Describe", "DescribeConfigs")
+_DESCRIBE = ("Describe", "DescribeConfigs")
 _OWN = ("Read", "Write", "Create", "Describe", "DescribeConfigs")
 _GLOB = re.compile(r"[*?\[]")
 
@@ -55,15 +57,34 @@ def list_required_grants(
     *,
     template: str = PRINCIPAL,
     key_topics: tuple[str, str] | None = None,
+    topology: Topology | None = None,
 ) -> list[Grant]:
-    """Returns the Kafka ACLs that `function` needs.
+    """Returns the Kafka ACLs that `function` needs, including those of its `NAME.key-by`, which runs in its process.
 
     `topics` are the names of the existing topics; the function's topic patterns are matched against them. `template`
     gives the principal, with `{function}` for the function's name. `key_topics` are the request topic and the reply
-    topic for encryption keys.
+    topic for encryption keys. `topology` has the function's application; by default, it has no other function.
     """
+    owner = function.target if isinstance(function, key_by.KeyByFunction) else function
+    principal = template.replace("{function}", owner.name)
+    topology, topics = topology or Topology([owner]), list(topics)
+    return [
+        grant
+        for part in key_by.expand([function])
+        for grant in _list_own_grants(part, principal, topics, key_topics, topology)
+    ]
+
+
+def _list_own_grants(
+    function: AnyFunction,
+    principal: str,
+    topics: Sequence[str],
+    key_topics: tuple[str, str] | None,
+    topology: Topology,
+) -> list[Grant]:
     grants: dict[tuple[Resource, str, Pattern], Grant] = {}
-    principal = template.replace("{function}", function.name)
+    if isinstance(function, key_by.KeyByFunction):
+        key_topics = None  # it decrypts nothing
 
     def allow(
         resource: Resource, name: str, operations: Sequence[str], reason: str, pattern: Pattern = "literal"
@@ -82,20 +103,23 @@ def list_required_grants(
             reason=reasons,
         )
 
-    for topic in function.topics:
-        allow("topic", topic, _READ, "consumes")
-    for name, pattern in _to_acl_patterns(function.topic_patterns, topics):
+    for name, pattern in _list_inputs(function, topics):
         allow("topic", name, _READ, "consumes", pattern)
+    for upstream in topology.get_upstream(function.name):
+        reason = f"awaits {upstream.name}"
+        allow("group", upstream.name, ("Describe",), reason)
+        for name, pattern in _list_inputs(upstream, topics):
+            allow("topic", name, _DESCRIBE, reason, pattern)
     for cls in function.reads:
         allow("topic", cls.__event__.topic, _READ, "reads")
     allow("group", function.name, ("Read", "Describe"), "its consumer group")
-    for cls in function.emits:
-        allow("topic", cls.__event__.topic, _WRITE, "emits")
+    for topic in function.output_topics:
+        allow("topic", topic, _WRITE, "emits")
     # Redriven dead letters arrive in the retry topic in every mode. Without access, they would be lost silently.
     retries = (*_READ, "Write") if function.uses_retry_topic else _READ
     allow("topic", function.retry_topic, retries, "retries" if function.uses_retry_topic else "redriven dead letters")
     allow("topic", function.dead_letter_topic, _WRITE, "dead letters")
-    tables = list_tables(function)
+    tables = list_tables(function, topology)
     for table in tables:
         allow("topic", changelog.format_topic_name(function.name, table), _OWN, f"table {table}")
     if tables or function.delivery == "exactly-once":
@@ -117,7 +141,7 @@ def list_required_grants(
     return list(grants.values())
 
 
-def list_tables(function: AnyFunction) -> tuple[str, ...]:
+def list_tables(function: AnyFunction, topology: Topology) -> tuple[str, ...]:
     """All tables that the function may write, including internal ones."""
     tables = list(function.tables)
     if function.emits or function.every is not None or function.uses_retry_topic:
@@ -126,7 +150,15 @@ def list_tables(function: AnyFunction) -> tuple[str, ...]:
         tables.append(NAMED_TIMERS_TABLE)
     if function.delivery == "effectively-once":
         tables.append(SEEN_TABLE)
+    if function.ordering == "time" or (tables and topology.forwards_origin(function.name)):
+        tables.append(PROGRESS_TABLE)
     return tuple(tables)
+
+
+def _list_inputs(function: AnyFunction, topics: Iterable[str]) -> list[tuple[str, Pattern]]:
+    """Returns the topics that `function` consumes, as the (name, pattern type) pairs of Kafka ACLs."""
+    named: list[tuple[str, Pattern]] = [(topic, "literal") for topic in function.topics]
+    return [*named, *_to_acl_patterns(function.topic_patterns, topics)]
 
 
 def _to_acl_patterns(patterns: Iterable[str], topics: Iterable[str]) -> Iterable[tuple[str, Pattern]]:

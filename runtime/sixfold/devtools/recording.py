@@ -325,11 +325,6 @@ async def take_consistent_snapshot(
     )
 
 
-def list_output_topics(function: AnyFunction) -> tuple[str, ...]:
-    """Topics of the events that the function emits."""
-    return tuple(dict.fromkeys(cls.__event__.topic for cls in function.emits))
-
-
 def is_output(record: base.Record, function: str) -> bool:
     """Whether `function` emitted `record`."""
     return dict(record.headers).get("ce_source") == f"/functions/{function}".encode()
@@ -362,7 +357,7 @@ async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.
     causes, output_ids = {get_event_id(record).encode() for record in records}, set()
     window_causes = tuple(f"{spec.name}/".encode() for spec in function.windows)
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
-    partitions = await list_partitions(bus, list_output_topics(function)) if records else []
+    partitions = await list_partitions(bus, function.output_topics) if records else []
     starts = {tp: await bus.offset_at(tp, max(0, since_ms)) for tp in partitions}
     async for record in _read(bus, starts, await reader.end_offsets(bus, partitions)):
         headers = dict(record.headers)

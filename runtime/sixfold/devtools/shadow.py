@@ -116,8 +116,8 @@ class Shadow:
             self._bus,
             dict.fromkeys(
                 (
-                    *recording.list_output_topics(self._running),
-                    *recording.list_output_topics(self._new),
+                    *self._running.output_topics,
+                    *self._new.output_topics,
                     self._running.dead_letter_topic,
                 )
             ),

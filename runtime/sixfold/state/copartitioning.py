@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from sixfold import errors, topics
+from sixfold import errors, key_by, topics
 from sixfold.bus.base import Bus, BusError, Record, State, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.functions import NAMED_TIMERS_TABLE, AnyFunction
@@ -128,7 +128,7 @@ class Copartitioning:
         if partitions is None or record.key is None:
             return
         expected = _partition_for(record.key, partitions)
-        if record.partition == expected:
+        if record.partition == expected or key_by.is_broadcast(self._function, record):
             return
         self._misplaced = record
         key = record.key[:100].decode(errors="replace")

@@ -33,7 +33,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 
 from sixfold import clock as clocks
-from sixfold import encryption, errors, publisher
+from sixfold import encryption, errors, key_by, publisher
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.functions import (
@@ -49,6 +49,7 @@ from sixfold.schema_registry import announcements, resolver
 from sixfold.state import queries
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
+from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.settings import DEFAULT, WorkerSettings
@@ -164,6 +165,7 @@ class Harness:
         faults: Faults | None = None,
         allow_dead_letters: bool = False,
     ) -> None:
+        functions = key_by.expand(functions)
         self._allows_dead_letters = allow_dead_letters
         self._is_shared = not bus.startswith("embedded:")
         loop = simulation.get_loop()
@@ -191,7 +193,12 @@ class Harness:
         """Injects the faults, and lists those that happened in `chaos.injected`."""
         functions_bus = self.bus if faults is None else self.chaos.bus
         self.process = Process(
-            name="harness", data_dir=self.data_dir, registry=TypeRegistry(classes), clock=self.clock, bus=functions_bus
+            name="harness",
+            data_dir=self.data_dir,
+            registry=TypeRegistry(classes),
+            clock=self.clock,
+            bus=functions_bus,
+            topology=Topology(functions),
         )
         """The process context of the functions."""
         self.keys = LocalKeys()
@@ -400,11 +407,17 @@ class Harness:
         return await resolver.decode_with_lookup(self.process, decode)
 
     async def dead_letters(self, function: AnyFunction) -> list[DeadLetter]:
-        """Returns the records in the dead-letter topic of `function`. They then count as expected; later ones do not."""
-        records = await self.records(function.dead_letter_topic)
-        offsets = [record.offset for record in records if record.partition == 0]
-        self._expected_ends[function.dead_letter_topic] = max(offsets, default=-1) + 1
-        return [parse_dead_letter(record) for record in records]
+        """Returns the records in the dead-letter topic of `function`. They then count as expected; later ones do not.
+
+        With `key_by=`, the dead letters of `NAME.key-by` follow.
+        """
+        letters: list[DeadLetter] = []
+        for topic in dict.fromkeys(part.dead_letter_topic for part in key_by.expand([function])):
+            records = await self.records(topic)
+            offsets = [record.offset for record in records if record.partition == 0]
+            self._expected_ends[topic] = max(offsets, default=-1) + 1
+            letters += map(parse_dead_letter, records)
+        return letters
 
     async def records(self, topic: str) -> list[Record]:
         """All records of `topic`, by partition and offset. Raises UsageError if the topic does not exist."""

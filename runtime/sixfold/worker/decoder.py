@@ -22,13 +22,14 @@ others skip it (`SkipReason.TOMBSTONE`).
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 import msgspec
 
 from sixfold import filters
 from sixfold.bus.base import Record
-from sixfold.functions import AnyFunction
+from sixfold.functions import BY_KEY_SUFFIX, AnyFunction
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold_events import DecodeError, Event, Tombstone, avro, cloudevents, json_format, protobuf_format
 from sixfold_events.type_registry import TypeRegistry
@@ -152,6 +153,26 @@ class EventDecoder:
         return decode()
 
 
+class KeyByDecoder:
+    """The decoder for functions with `key_by=`: it takes those types only from the topic `NAME.by-key`.
+
+    The function may also read their own topics, for other types. Its filter was applied to the originals of the copies.
+    """
+
+    def __init__(self, function: AnyFunction, registry: TypeRegistry) -> None:
+        direct_types = tuple(cls for cls in function.on if cls not in function.key_by)
+        self._direct_topics = {cls.__event__.topic for cls in direct_types}
+        self._direct = EventDecoder(dataclasses.replace(function, on=direct_types), registry)
+        copied = dataclasses.replace(function, on=tuple(function.key_by), key_by={}, filter=())
+        self._copies = EventDecoder(copied, registry)
+
+    def decode(self, record: Record) -> Event | Tombstone | SkipReason:
+        """Decodes `record` as `EventDecoder.decode` does."""
+        # Not by the function's name: a shadow run reads the copies for a function with another name.
+        is_copy = record.topic.endswith(BY_KEY_SUFFIX) and record.topic not in self._direct_topics
+        return (self._copies if is_copy else self._direct).decode(record)
+
+
 class RawDecoder:
     """The decoder for functions that take raw records: it only applies the function's filter.
 
@@ -166,6 +187,13 @@ class RawDecoder:
         if self._filter is None or self._filter.admits(record, lambda: _parse_json_or_text(record.value)):
             return record
         return SkipReason.FILTER
+
+
+def create_decoder(function: AnyFunction, registry: TypeRegistry) -> EventDecoder | KeyByDecoder | RawDecoder:
+    """Returns the decoder for the records of `function`."""
+    if function.raw_topics:
+        return RawDecoder(function)
+    return KeyByDecoder(function, registry) if function.key_by else EventDecoder(function, registry)
 
 
 def _parse_json_or_text(value: bytes | None) -> Any:

@@ -14,6 +14,7 @@ from typing import Any
 
 from sixfold.bus.base import Record
 from sixfold.functions import AnyFunction
+from sixfold.key_by import KeyByFunction
 from sixfold.process import Process
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
@@ -22,6 +23,7 @@ from sixfold.worker.batch_processor import BatchProcessor
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.processor import TimeOrderedProcessor
 from sixfold.worker.event_time.triggers import Triggers
+from sixfold.worker.key_by_processor import KeyByProcessor
 from sixfold.worker.partition import OutputValidator, Partition
 from sixfold.worker.processor import Processor
 from sixfold.worker.queues import DelayedQueues
@@ -74,6 +76,8 @@ class Dispatcher:
         create_processor: Callable[..., Processor] = RecordProcessor if function.batch is None else BatchProcessor
         if triggers is not None:
             create_processor = functools.partial(TimeOrderedProcessor, triggers=triggers)
+        elif isinstance(function, KeyByFunction):
+            create_processor = KeyByProcessor
         self._processor = create_processor(
             function,
             process,

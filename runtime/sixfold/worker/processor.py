@@ -21,6 +21,7 @@ from sixfold.bus import base, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
 from sixfold.effects import Effects
 from sixfold.functions import AnyFunction
+from sixfold.key_by import KeyByFunction
 from sixfold.process import Process
 from sixfold.state import timers
 from sixfold.state.journal import Journal
@@ -110,9 +111,7 @@ class Processor(abc.ABC):
         self._postpone = postpone
         self._journal = journal
         self._retry_topic = function.retry_topic if reads_retry_topic else None
-        record_decoder = (
-            decoder.RawDecoder(function) if function.raw_topics else decoder.EventDecoder(function, process.registry)
-        )
+        record_decoder = decoder.create_decoder(function, process.registry)
         self._decode = outputs.copartitioning.wrap_decoder(record_decoder.decode)
         self._decrypts_input = not function.raw_topics and encryption.has_encrypted_fields(function.on)
         """Whether its input events may have encrypted fields."""
@@ -376,7 +375,8 @@ class Processor(abc.ABC):
         record, partition = item.record, item.partition
         original, _, redrives = self._unwrap_retry(record)
         outputs = [dead_letters.to_dead_letter(self._function, original, attempt, error, redrives)]
-        if self._function.replies:
+        responder = self._function.target if isinstance(self._function, KeyByFunction) else self._function
+        if responder.replies:
             reply = request_reply.build_failure_reply(original, self._function.name, error, self._process.clock)
             outputs += [reply] if reply is not None else []
         location = tracebacks.locate_user_code(error)

@@ -19,7 +19,7 @@ from typing import Self
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher, topics, tracebacks, zones
+from sixfold import errors, key_by, publisher, topics, tracebacks, zones
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, TopicSpec
 from sixfold.functions import AnyFunction
@@ -28,6 +28,7 @@ from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, HEARTBEAT_S, INTERVAL_S, Counters
+from sixfold.topology import Topology
 from sixfold.worker import retry
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
@@ -306,7 +307,12 @@ async def run_functions(
     First creates missing topics with the settings in `topics` or the defaults, and makes the schemas of published
     events known to readers. Then calls `ready`; from then on, events can be published. Raises the errors of
     `SchemaResolver.register`, and at the end the first DeclarationError of a function.
+
+    `functions` are added to `process.topology`. If other functions of the application run elsewhere, the caller must
+    put them there first.
     """
+    functions = key_by.expand(functions)
+    process.topology = Topology([*process.topology.functions.values(), *functions])
     await create_topics(process.require_bus(), functions, topics)
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
@@ -377,7 +383,7 @@ class FunctionRunner:
         self.counters = Counters(
             function.name,
             topics=list(function.sources),
-            emits=list(dict.fromkeys(cls.__event__.topic for cls in function.emits)),
+            emits=list(function.output_topics),
             tables=list(function.tables),
             shared_tables=list(function.shared_tables),
             windows=[spec.name for spec in function.windows],

@@ -190,7 +190,10 @@ class Worker:
             function.name,
             self.topics,
             # The retry topic may contain redriven records before this worker finds the topic.
-            start=function.start._replace(from_beginning=(function.retry_topic, *from_beginning)),
+            # For the topic of `key_by`, the function that writes it has already applied the start.
+            start=function.start._replace(
+                from_beginning=(function.retry_topic, function.by_key_topic, *from_beginning)
+            ),
             listener=self,
             member=process.member,
             revoke_timeout_s=settings.revoke_s,
