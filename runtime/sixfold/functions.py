@@ -289,7 +289,7 @@ class Function(Generic[P, R]):
         """Topics on which a time-ordered function consumes event types that it emits, for example from its timers."""
         if self.ordering != "time":
             return frozenset()
-        topics = {cls.__event__.topic for cls in self.emits if cls in self.on}
+        topics = {cls.__event__.topic for cls in self.emits if cls in self.on and cls not in self.key_by}
         return frozenset(topics.intersection(self.resolve_sources(topics)))
 
     @property

@@ -108,6 +108,7 @@ def _list_own_grants(
     for upstream in topology.get_upstream(function.name):
         reason = f"awaits {upstream.name}"
         allow("group", upstream.name, ("Describe",), reason)
+        allow("topic", upstream.retry_topic, _DESCRIBE, reason)
         for name, pattern in _list_inputs(upstream, topics):
             allow("topic", name, _DESCRIBE, reason, pattern)
     for cls in function.reads:
@@ -150,7 +151,7 @@ def list_tables(function: AnyFunction, topology: Topology) -> tuple[str, ...]:
         tables.append(NAMED_TIMERS_TABLE)
     if function.delivery == "effectively-once":
         tables.append(SEEN_TABLE)
-    if function.ordering == "time" or (tables and topology.forwards_origin(function.name)):
+    if function.ordering == "time" or (function.tables and topology.forwards_origin(function.name)):
         tables.append(PROGRESS_TABLE)
     return tuple(tables)
 
