@@ -186,13 +186,13 @@ class Table(Generic[T]):
             raise errors.PermanentError(f"table {self.name!r}: limit is {limit}, expected 0 or more rows")
         encoded_prefix = self._encode_key(prefix)
         first = b"" if after is None else after.encode() + b"\0"
-        found: list[tuple[bytes, bytes]] = []
+        visible: list[tuple[bytes, bytes]] = []
         if encoded_prefix == self.event_key:
-            found = await self._scan_range(max(first, encoded_prefix), encoded_prefix + b"\0", limit)
+            visible = await self._scan_range(max(first, encoded_prefix), encoded_prefix + b"\0", limit)
             encoded_prefix += b"/"
-        rows_left = None if limit is None else limit - len(found)
-        found += await self._scan_range(max(first, encoded_prefix), encoded_prefix + rows.INDEX_START, rows_left)
-        return [(key.decode(), self._decode(key.decode(), data)) for key, data in found]
+        rows_left = None if limit is None else limit - len(visible)
+        visible += await self._scan_range(max(first, encoded_prefix), encoded_prefix + rows.INDEX_START, rows_left)
+        return [(key.decode(), self._decode(key.decode(), data)) for key, data in visible]
 
     def writes(self) -> Rows:
         """Returns the rows that the handler has written, encoded for the commit. A deleted row has the value None."""
@@ -210,19 +210,19 @@ class Table(Generic[T]):
 
     async def _scan_range(self, start: bytes, end: bytes, limit: int | None) -> list[tuple[bytes, bytes]]:
         """Returns the first `limit` rows from `start` to before `end` that have not expired."""
-        found: list[tuple[bytes, bytes]] = []
+        visible: list[tuple[bytes, bytes]] = []
         page_rows = limit
-        while start < end and (limit is None or len(found) < limit):
+        while start < end and (limit is None or len(visible) < limit):
             page = await self._overlay.scan(
                 self._reader, self.name, self._partition, start=start, end=end, limit=page_rows
             )
-            found += rows.list_visible(page, self._time_ms)
+            visible += rows.list_visible(page, self._time_ms)
             if page_rows is None or len(page) < page_rows:
                 break
             last_key, _ = page[-1]
             start = last_key + b"\0"
             page_rows = min(4 * page_rows, PAGE_ROWS_MAX)
-        return found[:limit]
+        return visible[:limit]
 
     def _encode_key(self, key: str) -> bytes:
         try:

@@ -102,8 +102,10 @@ async def test_a_replayed_request_returns_nothing_new(system: System) -> None:
     [request] = await read_requests(system, credentials)
     before = await read_replies(system, request)
     thief = Publisher(system.bus, source="/thief")
+    system.clock.ahead_s = 240  # its signature is still valid, so its id must still be stored
     await thief.publish(request)
     await system.wait_for_audit_record("GenerateDataKey", "ReplayedRequestException")
+    system.clock.ahead_s = 0
     assert await read_replies(system, request) == before
     assert len(before) == 1
 

@@ -190,3 +190,13 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
     await client.send(harness.process, PipelineDefined(pipeline="web", change="delete"))
     await harness.until_idle()
     assert (await world.executions(), list(await harness.table(handlers.advance, "state"))) == ([], ["web"])
+
+
+async def test_no_name_of_a_pipeline_reaches_the_rows_of_another(harness: Harness, world: World) -> None:
+    await world.run(GATE)
+    before = await harness.table(handlers.advance, "state")
+    names = [key for key in before if key != "web"]
+    await harness.publish(*(PipelineDefined(pipeline=name, change="delete") for name in (*names, "", "/")))
+    await harness.publish(PipelineSignalled(pipeline="web", signal="abandon", actor="x", execution="../declaration"))
+    await harness.until_idle()
+    assert await harness.table(handlers.advance, "state") == before
