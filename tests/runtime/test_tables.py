@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import collections
 import dataclasses
 import datetime
@@ -25,7 +24,7 @@ from sixfold.state import expiry, rows
 from sixfold.state.codec import RowTypeError, RowValueError, get_codec
 from sixfold.state.row_cache import Tables
 from sixfold.state.table import RowKeyError, Table
-from sixfold.testing import Harness
+from sixfold.testing import Harness, ManualClock
 from sixfold_events import cloudevents
 
 
@@ -144,6 +143,7 @@ def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, d
         (str, Color.RED, "the Color .* as the str"),
         (Note, LongNote("a"), "the LongNote .* as the Note .* the declared type is Note"),
         (Account, Account(Decimal(1), ("a",)), "the tuple .* as the list"),  # type: ignore[arg-type]
+        (Note, Note(Color.RED), "the Color .* as the str"),
         (Decimal | None, "1", "the str '1' .* as the Decimal"),
         (datetime.datetime, datetime.datetime.fromisoformat("2026-01-01T00:30+01:00"), "2025-12-31 23:30"),
     ],
@@ -210,6 +210,14 @@ class Model:
             table.put(key, value, ttl_s=ttl_s)
             self.rows[key] = value, float("inf") if ttl_s is None else self.time_ms + 1000 * ttl_s
 
+    def repeat_write(self) -> None:
+        """Writes an expired row again, as a handler would that started long ago."""
+        for key, (value, expires_ms) in self.rows.items():
+            if expires_ms <= self.time_ms and self.rng.random() < 0.3:
+                table: Table[int] = Table("t", 0, self.tables, int, time_ms=int(expires_ms) - 1000)
+                table.put(key, value, ttl_s=1)
+                self.stage(table)
+
     def stage(self, table: Table[int]) -> None:
         self.tables.stage_writes({("t", 0): table.writes()})
         self.expiry.note_writes({("t", 0): table.writes()})
@@ -239,6 +247,7 @@ class Model:
                 table = self.open()
                 self.write(table)
                 self.stage(table)
+                self.repeat_write()
             self.move_commits()
 
         self.stored.on_read = interleave
@@ -247,6 +256,10 @@ class Model:
             assert len(deletions.get(("t", 0), {})) <= 2 * expiry.ENTRIES_MAX
             self.tables.stage_writes(deletions)
         self.stored.on_read = self.move_commits
+        stored = dict(await self.tables.scan_rows("t", 0))
+        indexed = {rows.parse_index_entry(key).key for key in stored if key >= rows.INDEX_START}
+        for key, (_, expires_ms) in self.rows.items():
+            assert key.encode() not in stored or expires_ms == float("inf") or key.encode() in indexed
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -307,26 +320,23 @@ async def test_expired_rows_are_deleted_without_an_event() -> None:
 
 
 async def test_with_time_order_rows_expire_by_origin() -> None:
-    """The history is older than the clock. Deleting by the clock would remove rows that its next events must see."""
+    """Each event waits longer than a row lives. Deleting by the clock would remove the row that the next one needs."""
 
-    @function(on=Sale, tables={"recent": int, "counts": int}, ordering="time")
+    @function(on=Sale, tables={"recent": int, "counts": int}, ordering="time", delay_s=500)
     async def count(sale: Sale, ctx: Context) -> None:
         recent = ctx.table("recent", int)
         in_a_row = await recent.get(sale.shop, 0) + 1
         recent.put(sale.shop, in_a_row, ttl_s=100)
         ctx.table("counts").put(f"{sale.shop}/{sale.cents}", in_a_row)
-        await asyncio.sleep(0)  # lets the deletion run
 
     async with Harness(count) as harness:
-        now = datetime.datetime.fromtimestamp(harness.clock.now(), datetime.UTC)
-        times_s = [*range(0, 30 * 99, 99), 29 * 99 + 100]
-        for time_s in times_s:
-            await harness.publish(Sale(shop="a", cents=time_s), origin=now + datetime.timedelta(seconds=time_s - 9000))
-        await harness.publish(Sale(shop="b"))
+        assert isinstance(harness.clock, ManualClock)
+        for number, pause_s in enumerate((0, 99, 99, 101)):
+            harness.clock.advance(pause_s)
+            await harness.publish(Sale(shop="a", cents=number))
         await harness.until_idle()
-        counts = await harness.table(count, "counts")
-        assert [counts[f"a/{time_s}"] for time_s in times_s] == [*range(1, 31), 1]
-        assert await harness.table(count, "recent") == {"b": 1}
+        assert await harness.table(count, "counts") == {"a/0": 1, "a/1": 2, "a/2": 3, "a/3": 1}
+        assert b"a" in await harness.table_rows(count, "recent")
         await harness.advance(125)
         assert await harness.table_rows(count, "recent") == {}
 

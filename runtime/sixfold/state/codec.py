@@ -43,12 +43,13 @@ class Codec(Generic[T]):
         except (TypeError, NameError) as error:
             raise RowTypeError(f"expected a type that msgspec can decode, found {value_type!r}: {error}") from error
         self._unchanged_types = _SCALARS if value_type is Any else _SCALARS & {value_type}
+        self._scalar_fields = _list_scalar_fields(value_type)
 
     def encode(self, value: T) -> bytes:
         """Returns the bytes of `value`. Raises RowValueError if `decode` would return another value or type."""
         try:
             data = _encode(value)
-            if type(value) in self._unchanged_types:
+            if type(value) in self._unchanged_types or self._is_flat_struct(value):
                 return data
             difference = _find_difference(value, self._decode(data))
         except (msgspec.MsgspecError, TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -70,6 +71,12 @@ class Codec(Generic[T]):
             ) from error
         return value
 
+    def _is_flat_struct(self, value: Any) -> bool:
+        """Whether `value` is a Struct whose fields are scalars of exactly their declared types."""
+        if not self._scalar_fields or type(value) is not self.value_type:
+            return False
+        return list(map(type, msgspec.structs.astuple(value))) == self._scalar_fields
+
     def _value_error(self, problem: str) -> RowValueError:
         if self.value_type is Any:
             return RowValueError(f"{problem}; convert the value, or declare its type, as in tables={{NAME: TYPE}}")
@@ -87,6 +94,15 @@ def get_codec(value_type: Any) -> Codec[Any]:
 def format_type(value_type: Any) -> str:
     """Returns a type as a user would write it."""
     return value_type.__name__ if isinstance(value_type, type) else str(value_type)
+
+
+def _list_scalar_fields(value_type: Any) -> list[Any]:
+    """Returns the types of a Struct's fields if all are scalars that decoding leaves unchanged, else an empty list."""
+    is_struct = isinstance(value_type, type) and issubclass(value_type, msgspec.Struct)
+    if not is_struct or hasattr(value_type, "__post_init__"):
+        return []
+    types = [field.type for field in msgspec.structs.fields(value_type)]
+    return types if all(isinstance(kind, type) and kind in _SCALARS for kind in types) else []
 
 
 def _describe(value: object) -> str:
