@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from sixfold.publisher import Publisher
     from sixfold.services import Service, service
     from sixfold.state.table import Table
-    from sixfold.state.windows import ClosedWindow, Hopping, LateEventError, Session, Sliding, Tumbling
+    from sixfold.state.windows import LateEventError
+    from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold_events import EncryptedValue, Event, Field, Tombstone
 
 __all__ = [
@@ -55,7 +56,8 @@ _EXPORTS = {
     "sixfold.functions": ("ALL", "Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
     "sixfold.services": ("Service", "service"),
-    "sixfold.state.windows": ("ClosedWindow", "Hopping", "LateEventError", "Session", "Sliding", "Tumbling"),
+    "sixfold.state.windows": ("LateEventError",),
+    "sixfold.window_specs": ("ClosedWindow", "Hopping", "Session", "Sliding", "Tumbling"),
     "sixfold.state.table": ("Table",),
     "sixfold_events": ("EncryptedValue", "Event", "Field", "Tombstone"),
 }

@@ -15,17 +15,15 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
+from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
 
 from sixfold import errors, filters, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.state import codec
+from sixfold.window_specs import Spec
 from sixfold_events import Event
 from sixfold_events.event import get_encrypted_fields
 from sixfold_events.types.system import ScheduleFired
-
-if TYPE_CHECKING:
-    from sixfold.state.windows import Spec
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -211,7 +209,7 @@ class Function(Generic[P, R]):
     """Those of `tables` whose rows belong to no key: each partition has its own copy, which all its events share. In
     other tables, a row's key must be the event's key, or begin with it and `/`."""
     windows: tuple[Spec, ...] = ()
-    """Windows that `ctx.window` may open; see `state/windows.py`. They need `ordering="time"`. Each is stored in the
+    """Windows that `ctx.window` may open; see `window_specs.py`. They need `ordering="time"`. Each is stored in the
     table with its name, which `@function` adds to `tables`."""
     standby: bool = False
     """Keep standby replicas on Kafka: each worker copies the table rows of partitions that other workers own. After a
@@ -455,10 +453,6 @@ def _to_table_types(tables: TableDeclaration) -> dict[str, Any]:
 
 def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
     specs = tuple(windows) if isinstance(windows, list | tuple) else (windows,)
-    if not specs:
-        return ()
-    from sixfold.state.windows import Spec  # slow, and most programs have no windows
-
     for spec in specs:
         if not isinstance(spec, Spec):
             raise FunctionDefinitionError(
@@ -588,13 +582,14 @@ def check(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError if the declaration contradicts itself."""
     _check_types(function)
     _check_key_by(function)
+    value_types = {**function.table_types, **{spec.name: spec.aggregate_type for spec in function.windows}}
     for table in function.tables:
         if table in (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE):
             raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
         if function.tables.count(table) > 1:
             raise FunctionDefinitionError(f"{function.name}: the table {table!r} is declared twice; declare it once")
         try:
-            codec.get_codec(function.table_types.get(table, Any))
+            codec.get_codec(value_types.get(table, Any))
         except (codec.RowTypeError, TypeError) as error:
             raise FunctionDefinitionError(f"{function.name}: table {table!r}: {error}") from error
     for rule in _RULES:

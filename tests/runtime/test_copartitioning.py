@@ -23,8 +23,8 @@ from sixfold.catalog import Catalog
 from sixfold.cli import user_code
 from sixfold.errors import DeclarationError
 from sixfold.functions import AnyFunction
-from sixfold.state.windows import Tumbling
 from sixfold.testing import Harness
+from sixfold.window_specs import Tumbling
 
 
 def topic_pair(orders: int, payments: int) -> list[TopicSpec]:

@@ -96,7 +96,7 @@ async def test_the_shop_example_stores_sums_reminds_and_replies() -> None:
         await harness.advance(86_401)
         assert {event.order_id for event in await harness.emitted(shop.PaymentMissing)} == {"o-1", "o-4"}
         assert len(await harness.emitted(shop.PriceRequested)) == 1, "the night came once in that day"
-        async with Client(harness.bus, harness.process.registry) as client:
+        async with Client(harness.bus, harness.process.registry, clock=harness.clock) as client:
             assert await client.request(shop.PriceRequested(sku="milk")) == shop.PriceQuoted(
                 sku="milk", amount_cents=119
             )

@@ -20,8 +20,8 @@ from sixfold.bus import Bus, BusUnavailableError, TopicSpec
 from sixfold.bus.reader import TopicView
 from sixfold.errors import DeclarationError
 from sixfold.functions import AnyFunction
-from sixfold.state.windows import Tumbling
 from sixfold.testing import Faults, Harness, UnexpectedDeadLetterError
+from sixfold.window_specs import Tumbling
 
 
 class Copied(Event, topic="shop.copies", key="number"):

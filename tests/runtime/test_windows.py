@@ -21,8 +21,9 @@ from sixfold.functions import FunctionDefinitionError
 from sixfold.state import windows
 from sixfold.state.codec import RowValueError
 from sixfold.state.table import RowKeyError, Table
-from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window, WindowError
+from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock
+from sixfold.window_specs import WindowError
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"
@@ -378,6 +379,7 @@ def test_windows_imply_time_order_a_table_and_deduplication() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
+        ({"windows": Tumbling(size_s=1, value_type=list[int] | set[int], **SUM)}, "msgspec can decode"),
         ({"windows": "sums"}, "expected Tumbling"),
         ({"windows": SPECS["session"], "ordering": "partition"}, 'need ordering="time"'),
         ({"windows": SPECS["session"], "tables": "sums"}, "declared twice"),

@@ -1,6 +1,6 @@
 """Tumbling, hopping, sliding and session windows over event time, stored in a function's table.
 
-A spec names the table, how values are aggregated, and the event that a closed window becomes::
+A spec (`window_specs.py`) names the table, how values are aggregated, and the event that a closed window becomes::
 
     MINUTES = Tumbling(name="minutes", size_s=60, grace_s=5, initial=0, add=operator.add, result=to_shop_total)
 
@@ -23,7 +23,7 @@ and `scan_open`. The table has these rows:
     values/KEY              the values in a key's sliding windows
     due/END/ROW             an index of the rows above, by the time at which they end
 
-The names are those of Kafka Streams. Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
+Model: Akidau et al., "The Dataflow Model" (VLDB 2015).
 """
 
 from __future__ import annotations
@@ -32,20 +32,29 @@ import contextlib
 import copy
 import datetime
 import functools
-from collections.abc import AsyncGenerator, Callable
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator
 from typing import Any, NamedTuple
 
 import msgspec
 
 from sixfold import errors
-from sixfold.state.codec import RowTypeError, RowValueError, get_codec
+from sixfold.state.codec import RowValueError
 from sixfold.state.table import Table, TableReader, check_row_key
-from sixfold_events import Event
+from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 
-WINDOWS_PER_EVENT_MAX = 1_000
-"""Maximum number of hopping windows per event. Each is a row to write."""
-_DURATION_MAX_S = 100 * 366 * 86400
+__all__ = [
+    "ClosedWindow",
+    "InvalidTimeError",
+    "LateEventError",
+    "OpenWindow",
+    "Spec",
+    "Window",
+    "close_due",
+    "find_next_due_ms",
+    "list_open",
+    "open_table",
+]
+
 _AT_MAX_MS = 253_402_300_799_999
 """The end of the year 9999. Today's time in microseconds is greater."""
 _UNIX_SECONDS = range(10**9, 10**10)
@@ -59,25 +68,12 @@ _VALUES = "values/"
 _DUE = "due/"
 
 
-class WindowError(errors.SixfoldError, ValueError):
-    """The declaration of a window is invalid."""
-
-
 class InvalidTimeError(errors.PermanentError):
     """The time that a handler passed to `Window.add` is not in Unix milliseconds."""
 
 
 class LateEventError(errors.PermanentError):
     """A window of the event is already closed. The value was added to no window."""
-
-
-class ClosedWindow(NamedTuple):
-    """A window with its final aggregate. Times are Unix milliseconds; `end_ms` is exclusive."""
-
-    key: str
-    start_ms: int
-    end_ms: int
-    value: Any
 
 
 class OpenWindow(NamedTuple):
@@ -87,147 +83,6 @@ class OpenWindow(NamedTuple):
     start_ms: int
     end_ms: int
     value: Any
-
-
-def _omit_result(window: ClosedWindow) -> None:
-    """The default of `result=`: a closed window becomes no event."""
-
-
-def _to_ms(seconds: float) -> int:
-    return round(seconds * 1000)
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Spec:
-    name: str
-    """Name of the table that stores the windows."""
-    add: Callable[[Any, Any], Any]
-    """Aggregation function: (aggregate, value) → new aggregate."""
-    initial: Any = None
-    """Initial aggregate. Each window gets its own copy."""
-    value_type: Any = None
-    """Type of the aggregate, as for `ctx.table`. By default, the type of `initial`."""
-    grace_s: float = 0.0
-    """How long a window stays open after its end, for events that arrive out of order."""
-    result: Callable[[ClosedWindow], Event | None] = _omit_result
-    """Returns the event that the function emits when a window closes, or None. List its type in `emits=`."""
-
-    def __post_init__(self) -> None:
-        self._check_duration("grace_s", self.grace_s, minimum_s=0)
-        for option in ("add", "result"):
-            if not callable(getattr(self, option)):
-                raise WindowError(f"{self.name}: {option}={getattr(self, option)!r}, expected a function")
-        try:
-            get_codec(self.aggregate_type)
-        except RowTypeError as error:
-            raise WindowError(f"{self.name}: value_type: {error}") from error
-
-    @property
-    def grace_ms(self) -> int:
-        return _to_ms(self.grace_s)
-
-    @property
-    def has_result(self) -> bool:
-        """Whether closed windows can become events."""
-        return self.result is not _omit_result
-
-    @property
-    def aggregate_type(self) -> Any:
-        """The type as which aggregates are stored and read."""
-        if self.value_type is not None:
-            return self.value_type
-        return Any if self.initial is None else type(self.initial)
-
-    def _check_duration(self, option: str, seconds: float, *, minimum_s: float = 0.001) -> None:
-        if not (isinstance(seconds, int | float) and minimum_s <= seconds <= _DURATION_MAX_S):
-            raise WindowError(f"{self.name}: {option}={seconds!r}, expected seconds, from {minimum_s:g} to 100 years")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Tumbling(_Spec):
-    """Consecutive windows of fixed size. Each event belongs to one window."""
-
-    size_s: float
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._check_duration("size_s", self.size_s)
-
-    def compute_starts(self, at_ms: int) -> range:
-        """Start times of the windows that contain `at_ms`."""
-        start_ms = at_ms - at_ms % _to_ms(self.size_s)
-        return range(start_ms, start_ms + 1)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Hopping(_Spec):
-    """Overlapping windows of fixed size that start every `step_s`.
-
-    Each event belongs to size / step windows, and counts in all or none of them: it is late when the first has closed.
-    """
-
-    size_s: float
-    step_s: float
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._check_duration("size_s", self.size_s)
-        self._check_duration("step_s", self.step_s)
-        if self.step_s > self.size_s:
-            raise WindowError(
-                f"{self.name}: step_s={self.step_s:g} leaves gaps between windows of {self.size_s:g} s; use a "
-                "shorter step_s"
-            )
-        if self.size_s / self.step_s > WINDOWS_PER_EVENT_MAX:
-            raise WindowError(
-                f"{self.name}: each event would belong to {self.size_s / self.step_s:.0f} windows, expected "
-                f"{WINDOWS_PER_EVENT_MAX} or fewer; use a longer step_s"
-            )
-
-    def compute_starts(self, at_ms: int) -> range:
-        """Start times of the windows that contain `at_ms`, in ascending order."""
-        step_ms = _to_ms(self.step_s)
-        ended_steps = (at_ms - _to_ms(self.size_s)) // step_ms
-        return range((ended_steps + 1) * step_ms, at_ms + 1, step_ms)
-
-
-@dataclass(frozen=True, kw_only=True)
-class Sliding(_Spec):
-    """Sliding windows: each event at time t has its own window, from t - `size_s` (exclusive) to t.
-
-    `Window.add` returns the aggregate of this window, over the events that have arrived. There is no `result`. An event
-    is late if it is older than `size_s` plus `grace_s`, because the last window that contains it has then closed.
-    """
-
-    size_s: float
-    input_type: Any = None
-    """Type of the values, which are stored in place of the aggregate. By default, the type of the aggregate."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._check_duration("size_s", self.size_s)
-        if self.has_result:
-            raise WindowError(f"{self.name}: sliding windows have no result=; emit what `add` returns in the handler")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Session(_Spec):
-    """Session windows: the events of a key are in one session while they are less than `gap_s` seconds apart.
-
-    A session ends `gap_s` seconds after its last event. An event is late if it is before the end of a closed session of
-    its key, or if it is in no open session and a session of only this event would have closed.
-    """
-
-    gap_s: float
-    merge: Callable[[Any, Any], Any]
-    """(aggregate of the earlier session, of the later one) → joint aggregate, if an event connects two sessions."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        self._check_duration("gap_s", self.gap_s)
-
-
-Spec = Tumbling | Hopping | Sliding | Session
 
 
 class _Progress(msgspec.Struct, array_like=True):
@@ -426,10 +281,9 @@ class Window:
         check_row_key(self._spec.name, key, self._table.event_key)
 
     async def _add_to_fixed(self, spec: Tumbling | Hopping, key: str, timed: _TimedValue, progress: _Progress) -> Any:
-        size_ms = _to_ms(spec.size_s)
         aggregates = []
         for start_ms in spec.compute_starts(timed.at_ms):
-            span = _Span(start_ms, start_ms + size_ms)
+            span = _Span(start_ms, start_ms + spec.size_ms)
             if span.end_ms <= progress.closed_ms:  # the first window closes first, so nothing was written yet
                 raise _late_event_error(spec, key, timed.at_ms, span.end_ms, progress)
             row = _format_window_row(key, span)
@@ -443,7 +297,7 @@ class Window:
         return aggregates[0]
 
     async def _add_to_session(self, spec: Session, key: str, timed: _TimedValue, progress: _Progress) -> Any:
-        own = _Span(timed.at_ms, timed.at_ms + _to_ms(spec.gap_s))
+        own = _Span(timed.at_ms, timed.at_ms + spec.gap_ms)
         sessions = await self._rows.get_sessions(key)
         if own.start_ms < sessions.closed_end_ms:
             raise _late_event_error(spec, key, timed.at_ms, sessions.closed_end_ms, progress)
@@ -471,10 +325,9 @@ class Window:
         return aggregate
 
     async def _add_to_sliding(self, spec: Sliding, key: str, timed: _TimedValue, progress: _Progress) -> Any:
-        size_ms = _to_ms(spec.size_s)
-        if timed.at_ms + size_ms <= progress.closed_ms:
-            raise _late_event_error(spec, key, timed.at_ms, timed.at_ms + size_ms, progress)
-        retention_ms = 2 * size_ms  # an event may be one size old, and its window reaches back another
+        if timed.at_ms + spec.size_ms <= progress.closed_ms:
+            raise _late_event_error(spec, key, timed.at_ms, timed.at_ms + spec.size_ms, progress)
+        retention_ms = 2 * spec.size_ms  # an event may be one size old, and its window reaches back another
         stored = await self._rows.get_values(spec, key)
         retained = [earlier for earlier in stored if earlier.at_ms + retention_ms > progress.closed_ms]
         values = sorted([*retained, timed], key=lambda entry: entry.at_ms)
@@ -488,7 +341,7 @@ class Window:
 def _compute_sliding_window(spec: Sliding, key: str, values: list[_TimedValue], at_ms: int) -> OpenWindow:
     """Returns the window whose last millisecond is `at_ms`."""
     end_ms = at_ms + 1
-    start_ms = end_ms - _to_ms(spec.size_s)
+    start_ms = end_ms - spec.size_ms
     inside = [timed.value for timed in values if start_ms <= timed.at_ms < end_ms]
     return OpenWindow(key, start_ms, end_ms, functools.reduce(spec.add, inside, copy.deepcopy(spec.initial)))
 
@@ -592,7 +445,7 @@ async def _close_window(spec: Spec, rows: _Rows, row: str, progress: _Progress) 
         sessions = await rows.get_sessions(key)
         open_spans = [other for other in sessions.open_spans if other != span]
         rows.put_sessions(key, _Sessions(open_spans, closed_end_ms=span.end_ms))
-        rows.put_due(_SESSIONS + key, span.end_ms + _to_ms(spec.gap_s), progress)
+        rows.put_due(_SESSIONS + key, span.end_ms + spec.gap_ms, progress)
     return ClosedWindow(key, *span, aggregate)
 
 
