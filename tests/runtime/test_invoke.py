@@ -207,7 +207,7 @@ async def double(order: Order, ctx: Context) -> Bill | None:
 
 
 def create_client(harness: Harness) -> Client:
-    return Client(harness.bus, harness.process.registry)
+    return Client(harness.bus, harness.process.registry, clock=harness.clock)
 
 
 async def test_each_client_gets_the_reply_to_its_own_request() -> None:
