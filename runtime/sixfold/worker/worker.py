@@ -418,7 +418,7 @@ class Worker:
         for partition in assigned:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                 await self._timer_service.load_partition(partition)
-                if isinstance(partition, TimeOrderedPartition) and self._time is not None:
+                if self._time is not None:
                     self._time.enable(partition)
         self._expiry_service.wake()
         self._is_assigning = False

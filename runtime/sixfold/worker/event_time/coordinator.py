@@ -105,10 +105,10 @@ class TimeCoordinator:
         sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition
         state.progress = sequencer
 
-    def enable(self, partition: TimeOrderedPartition) -> None:
+    def enable(self, partition: Partition) -> None:
         """Lets the time of a new partition advance. Its timers must be loaded."""
-        if partition.owned:
-            self._sequencers[partition.state.number] = partition.sequencer
+        if partition.owned and isinstance(partition.state.progress, Sequencer):
+            self._sequencers[partition.state.number] = partition.state.progress
             self.wake()
 
     def remove_partition(self, partition: Partition) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -19,9 +19,6 @@ from sixfold.bus.base import Record
 from sixfold.worker.event_time.buffer import Entry
 from sixfold.worker.origins import OriginReader
 from sixfold.worker.partition import Partition, estimate_backlog_bytes
-
-if TYPE_CHECKING:
-    from sixfold.worker.event_time.sequencer import Sequencer
 
 WAITING_RECORDS_MAX = 5_000
 """Fetching pauses at this many waiting records of a partition, unless they cannot be sorted without further ones."""
@@ -36,6 +33,22 @@ class PartitionCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """The floor before the record at `offset`."""
     read: int
     """Below this offset, all records up to the frontier are handled."""
+
+
+class RecordSorter(Protocol):
+    """What a partition needs of the `Sequencer` that it shares with the other partitions of its number."""
+
+    frontier: bytes
+    released: bytes
+    has_changed: bool
+
+    def add(self, entries: Sequence[Entry]) -> None: ...
+
+    def admit_straggler(self, record: Record) -> bytes: ...
+
+    def is_reading(self, partition: TimeOrderedPartition) -> bool: ...
+
+    def complete(self, key: bytes) -> None: ...
 
 
 class _Chunk(NamedTuple):
@@ -61,7 +74,7 @@ class TimeOrderedPartition(Partition):
 
     __slots__ = ("_chunks", "_last_key", "_origins", "_stored_read", "_stragglers", "_waiting_count", "sequencer")
 
-    def attach(self, sequencer: Sequencer, origins: OriginReader, read: int) -> None:
+    def attach(self, sequencer: RecordSorter, origins: OriginReader, read: int) -> None:
         """Connects the partition to its sequencer. `read` is that of the stored checkpoint."""
         self.sequencer = sequencer
         self.next_offset = self.base

@@ -7,7 +7,7 @@ from typing import Any
 from sixfold import errors, origin
 from sixfold.bus.base import BusError
 from sixfold.effects import Effects
-from sixfold.worker.event_time.partition import TimeOrderedPartition
+from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.processor import Results
@@ -25,8 +25,8 @@ class TimeOrderedProcessor(RecordProcessor):
     async def _handle(
         self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
     ) -> Results:
-        assert isinstance(item.partition, TimeOrderedPartition)
-        sequencer = item.partition.sequencer
+        sequencer = item.partition.state.progress
+        assert isinstance(sequencer, Sequencer)
         time_ms = origin.get_time_us(item.record.origin) // 1000
         try:
             while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
