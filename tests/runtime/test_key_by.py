@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import enum
+import random
 import uuid
+from pathlib import Path
 from typing import Annotated, Any
 
 import pytest
+from tests.support.buses import BusLocation
+from tests.support.naming import Names
+from tests.support.pages import ROOT, Page
 
-from sixfold import ALL, Context, Event, Field, PermanentError, Tombstone, function, key_by, topics
+from sixfold import ALL, Context, Event, Field, PermanentError, Publisher, Tombstone, function, key_by, topics
+from sixfold.bus import open_bus
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import select_partition
+from sixfold.cli import user_code
+from sixfold.clock import SystemClock
 from sixfold.devtools import asyncapi, invoke, kafka_acls
 from sixfold.functions import AnyFunction, FunctionDefinitionError
 from sixfold.request_reply import Client, RequestFailedError
-from sixfold.testing import Harness
+from sixfold.state import queries
+from sixfold.testing import Faults, Harness
 from sixfold.topology import Topology
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_events.event import get_key
@@ -77,6 +86,56 @@ async def test_a_join_on_two_keys_finds_every_row() -> None:
         harness.start()
         await harness.until_idle()
         assert len({note.text for note in await harness.emitted(Note)}) == 100
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_the_documented_join_uses_the_rows_of_each_orders_moment(tmp_path: Path, seed: int) -> None:
+    path = tmp_path / f"billing_{seed}.py"
+    path.write_text(Page(ROOT / "docs" / "guides" / "co-partitioning.md").blocks[1].text)
+    shop = user_code.resolve_reference(str(path))
+    rng = random.Random(seed)
+    currencies: dict[str, str] = {}
+    rates: dict[str, int] = {}
+    expected: dict[str, int] = {}
+    faults = Faults(seed=seed, duplicate=0.05, crash_after_outputs=0.02, rebalance=0.01)
+    async with Harness(shop.bill, faults=faults) as harness:
+        for number in range(60):
+            customer, currency = rng.choice("abcde"), rng.choice(["EUR", "USD", "CHF"])
+            if rng.random() < 0.5:
+                currencies[customer] = currency
+                await harness.publish(shop.Customer(customer=customer, currency=currency))
+            else:
+                rates[currency] = number
+                await harness.publish(shop.Rate(currency=currency, percent=number))
+            customer = rng.choice("abcde")
+            expected[f"o-{number}"] = rates.get(currencies.get(customer, "EUR"), 100)
+            await harness.publish(shop.Order(order=f"o-{number}", customer=customer, cents=100))
+        await harness.until_idle()
+        assert {(invoice.order, invoice.cents) for invoice in await harness.emitted(shop.Invoice)} == {
+            *expected.items()
+        }
+
+
+async def test_start_applies_to_the_original_records(bus_location: BusLocation, names: Names) -> None:
+    class Sale(Event, topic=names("sales"), key="sale"):
+        sale: str
+        region: str
+
+    sales: list[str] = []
+
+    @function(name=names("total"), on=Sale, key_by={Sale: "region"}, start="latest", delay_s=0.1)
+    async def total(sale: Sale, ctx: Context) -> None:
+        sales.append(sale.sale)
+
+    async with open_bus(bus_location.url, data_dir=bus_location.data_dir) as bus:
+        await bus.create_topics([TopicSpec(name=names("sales"))])
+        if bus_location.url.startswith("embedded:"):  # on Kafka, a harness accepts only empty topics
+            await Publisher(bus, source="/test").publish(Sale(sale="old", region="north"))
+    async with Harness(total, bus=bus_location.url, data_dir=bus_location.data_dir, clock=SystemClock()) as harness:
+        await harness.until_idle()
+        await harness.publish(Sale(sale="new", region="north"))
+        await harness.until_idle()
+    assert sales == ["new"]
 
 
 class Color(enum.Enum):
@@ -240,6 +299,10 @@ def test_the_topic_of_the_copies_fits_the_other_topics() -> None:
     assert "join.by-key" not in function(on=Order, topics="*")(ignore).resolve_sources(specs)
 
 
+def test_rows_are_looked_up_in_all_partitions_if_the_new_key_may_be_none() -> None:
+    assert not queries.describe_declared(JOIN)["customers"].is_keyed
+
+
 def test_asyncapi_shows_the_path_of_the_copies() -> None:
     assert set(asyncapi.build_document([JOIN], [], title="", version="")["operations"]) == {
         "join.receive.by.customers",
@@ -260,5 +323,6 @@ def test_acls_allow_copying_and_reading_the_progress_upstream() -> None:
         ("join.by-key", "Read"),
         ("join.key-by", "Read"),
     }
-    assert allowed >= {("source", "Describe"), ("by.rates", "Describe")}
+    assert allowed >= {("source", "Describe"), ("by.rates", "Describe"), ("source.retry", "Describe")}
+    assert ("join.sixfold-progress.changelog", "Write") in allowed
     assert allowed.isdisjoint({("source", "Read"), ("by.rates", "Read")})

@@ -60,7 +60,8 @@ class PartitionWindow(NamedTuple):
 def describe_declared(function: AnyFunction) -> dict[str, TableInfo]:
     """Returns the tables and windows of a function by name."""
     specs = {spec.name: spec for spec in function.windows}
-    is_keyed = not function.raw_topics and function.every is None and all(map(_always_has_key, function.on))
+    has_keys = all(_always_has_key(function, cls) for cls in function.on)
+    is_keyed = has_keys and not function.raw_topics and function.every is None
     infos = {}
     for name in function.tables:
         value_type = function.table_types.get(name, Any)
@@ -89,9 +90,11 @@ def to_json_value(value: Any) -> Any:
         return repr(value)
 
 
-def _always_has_key(cls: type[Event]) -> bool:
+def _always_has_key(function: AnyFunction, cls: type[Event]) -> bool:
+    new_key = function.key_by.get(cls)
+    key_field = new_key if isinstance(new_key, str) else cls.__event__.key
     for field in msgspec.inspect.type_info(cls).fields:  # type: ignore[attr-defined]
-        if field.name == cls.__event__.key:
+        if field.name == key_field:
             may_be_none = isinstance(field.type, msgspec.inspect.UnionType) and field.type.includes_none
             return not may_be_none
     return False
