@@ -15,6 +15,7 @@ TURNS ?= 5
 ONLY ?=
 COMPARE ?=
 SEED ?= 1
+FAULTS_S ?= 0
 REPORTS ?= .pytest_cache
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -27,7 +28,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -89,6 +90,9 @@ bench-runtime-soak: $(STAMP) ## Measure a function's memory: a minute idle, ten 
 
 bench-soak: $(STAMP) ## Change, block and kill an application of twenty functions on a real Kafka (MINUTES=10 SEED=1)
 	$(BIN)/python -m bench.soak --minutes $(MINUTES) --seed $(SEED)
+
+bench-event-time: $(STAMP) ## Check order, windows and joins with real processes; measure a backfill's memory (BUS=embedded, kafka or three-brokers FAULTS_S=30 ONLY=pairs,…)
+	$(BIN)/python -m bench.event_time --bus $(BUS) --faults-s $(FAULTS_S) --only=$(ONLY)
 
 bench-kms: $(STAMP) ## Measure key management against moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.kms
