@@ -188,8 +188,8 @@ async def measure(name: str, count: int, url: str, faults_s: float) -> dict[str,
             is_right = not results[f"{name}_wrong"]
             return results | {f"{name}_straggler_warnings": log.count("action=straggler")}
         finally:
-            for log_path in [] if is_right else directory.glob("functions.log"):
-                print(log_path.read_text()[-5_000:], file=sys.stderr)
+            if not is_right and (directory / "functions.log").exists():
+                print((directory / "functions.log").read_text()[-5_000:], file=sys.stderr)
             if url != "embedded:":
                 await naming.delete_topics(buses.BusLocation(url, directory), lambda topic: app.PREFIX in topic)
 
