@@ -186,7 +186,7 @@ async def measure(name: str, count: int, url: str, faults_s: float) -> dict[str,
                 results = await (case.measure_backfill() if name == "backfill" else case.measure_live(faults_s))
             log = (directory / "functions.log").read_text()
             is_right = not results[f"{name}_wrong"]
-            return results | {f"{name}_straggler_warnings": log.count("action=straggler")}
+            return results | {f"{name}_straggler_warnings": log.count("time.straggler")}
         finally:
             if not is_right and (directory / "functions.log").exists():
                 print((directory / "functions.log").read_text()[-5_000:], file=sys.stderr)

@@ -10,11 +10,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import uvloop
 
 from bench.event_time import app
-from sixfold import Event, publisher
-from sixfold import clock as clocks
+from sixfold import Event, origin, publisher
 from sixfold.bus import Bus, open_bus
 
 PUBLISHERS = 8
@@ -66,13 +66,15 @@ async def publish_live(bus: Bus, case: str, count: int, duration_s: float) -> No
 
 async def publish_history(bus: Bus, count: int) -> None:
     """Publishes purchases with their own times as origins."""
-    clock, purchases = clocks.SystemClock(), generate_purchases(count)
+    client, purchases = publisher.Publisher(bus, source="/bench"), generate_purchases(count)
     while batch := list(itertools.islice(purchases, BATCH_RECORDS)):
         records = []
         for purchase in batch:
-            origin = datetime.datetime.fromtimestamp(purchase.at_ms / 1000, datetime.UTC)
-            records.append(publisher.create_record(purchase, source="/bench", clock=clock, origin=origin))
-        await bus.publish(records)
+            moment = datetime.datetime.fromtimestamp(purchase.at_ms / 1000, datetime.UTC)
+            record = await client.record(purchase)
+            header = origin.encode_time_header(moment, record.timestamp_ms or 0)
+            records.append(msgspec.structs.replace(record, headers=[*record.headers, header]))
+        await client.publish_records(*records)
 
 
 async def main(case: str, url: str, directory: str, count: str, duration_s: str) -> None:

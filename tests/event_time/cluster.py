@@ -21,11 +21,11 @@ from tests.event_time.application import TOPICS, Application
 from tests.event_time.history import Input, Kind, Outcome
 from tests.support.wrapped import WrappedConsumer
 
-from sixfold import publisher
-from sixfold.bus import open_bus
+from sixfold import origin, publisher
 from sixfold.bus.base import Bus, NewRecord, TopicSpec
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.testing import simulation
 from sixfold.testing.faults import InjectedCrashError
 from sixfold.topology import Topology
 from sixfold.worker import runner
@@ -207,10 +207,10 @@ class Cluster:
         event = self._application.create_event(source.topic, source.payload)
         moment = _EPOCH + datetime.timedelta(milliseconds=self._start_ms, microseconds=source.time_us)
         clock = WallClock(lambda: self._start_ms + self._elapsed_ms)
-        options: dict[str, Any] = {"source": "/producer", "clock": clock, "event_id": source.payload.name}
+        record = publisher.create_record(event, source="/producer", clock=clock, event_id=source.payload.name)
         if self._options.kind is Kind.BACKFILL:
-            return publisher.create_record(event, origin=moment, **options)
-        record = publisher.create_record(event, **options)
+            header = origin.encode_time_header(moment, self._start_ms)
+            return msgspec.structs.replace(record, headers=[*record.headers, header])
         headers = {**dict(record.headers), "ce_time": moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ").encode()}
         timestamp_ms = self._start_ms + source.time_us // 1000
         return msgspec.structs.replace(record, headers=list(headers.items()), timestamp_ms=timestamp_ms)
@@ -261,7 +261,7 @@ async def check_on_embedded_log(seed: int) -> None:
     """Checks one history on a new embedded log. Meant for the event loop of `sixfold.testing.simulation`."""
     now_ms = 1_415_811_600_000
     with tempfile.TemporaryDirectory(prefix="sixfold-") as directory:
-        async with open_bus("embedded:", data_dir=Path(directory), clock=WallClock(lambda: now_ms)) as bus:
+        async with simulation.open_bus(Path(directory), WallClock(lambda: now_ms)) as bus:
             await Cluster(seed, bus, Path(directory), "", now_ms).check(within_s=20)
 
 
