@@ -80,8 +80,9 @@ class Application:
             concurrent["ordering"] = "none"
         stateful: dict[str, Any] = {"shared_tables": "calls"} if options.kind is Kind.TABLES else concurrent
         ordered: dict[str, Any] = {"delay_s": history.DELAY_MS / 1000}
-        if options.is_exactly_once and options.kind is not Kind.TABLES:
-            stateful = {**stateful, "delivery": "exactly-once"}
+        if options.is_exactly_once:  # all or none, because such a function does not skip the duplicates of others
+            for declaration in (concurrent, stateful, ordered):
+                declaration["delivery"] = "exactly-once"
         joined: dict[str, Any] = {"tables": "rates", "shared_tables": "calls"}
         if options.has_key_by:
             key_by = {classes["regional"]: "region", classes["rates"]: ALL}
@@ -104,7 +105,6 @@ class Application:
             emits=classes["grand"],
             windows=self._grand,
             shared_tables="calls",
-            delivery="exactly-once" if options.is_exactly_once else None,
             **ordered,
         )
         return clean(self._clean), rekey(self._rekey), total(self._total), grand(self._add_total)
