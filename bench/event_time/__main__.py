@@ -27,7 +27,7 @@ from bench import processes
 from bench.__main__ import ROOT, print_results
 from bench.deploy.system import memory_mb
 from bench.event_time import app, publishers
-from sixfold import App, Event
+from sixfold import Event, key_by
 from sixfold.bus import Bus, TopicPartition, open_bus, reader
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
@@ -57,11 +57,11 @@ class Case:
         self._count = count
         self._bus = bus
         self._directory = directory
-        self._app: App = getattr(app, APPS[name])
+        self._functions = key_by.expand(getattr(app, APPS[name]).functions)
 
     async def measure_live(self, faults_s: float) -> dict[str, Any]:
         """Publishes to running functions. With `faults_s`, kills and rebalances them for this long meanwhile."""
-        await runner.create_topics(self._bus, self._app.functions)
+        await runner.create_topics(self._bus, self._functions)
         async with self._run_functions("first") as pid:
             await self._wait_for_start()
             publishing = asyncio.create_task(self._publish(faults_s))
@@ -75,7 +75,7 @@ class Case:
 
     async def measure_backfill(self) -> dict[str, Any]:
         """Publishes history, then starts the functions. Reports the highest peak memory of their processes."""
-        await runner.create_topics(self._bus, self._app.functions)
+        await runner.create_topics(self._bus, self._functions)
         await self._publish(0)
         started_s = time.monotonic()
         async with self._run_functions("first") as pid:
@@ -104,7 +104,7 @@ class Case:
     async def _wait_for_start(self) -> None:
         log = self._directory / "functions.log"
         async with asyncio.timeout(SILENCE_S):
-            while log.read_text().count("partitions assigned") < len(self._app.functions):  # noqa: ASYNC110
+            while log.read_text().count("partitions assigned") < len(self._functions):  # noqa: ASYNC110
                 await asyncio.sleep(0.2)
 
     async def _publish(self, duration_s: float) -> None:
@@ -151,7 +151,7 @@ class Case:
                     for record in records:
                         key, value = _to_result(registry.decode(record.value, record.headers))
                         results[key].add(value)
-                committed = [await self._bus.committed(function.name) for function in self._app.functions]
+                committed = [await self._bus.committed(function.name) for function in self._functions]
                 if committed != offsets:
                     offsets, progress_s = committed, time.monotonic()
         return results

@@ -12,7 +12,7 @@ from typing import Any
 from tests.event_time import history
 from tests.event_time.history import Call, Kind, Options, Outcome, Payload
 
-from sixfold import ALL, App, Context, Event, Tumbling, function, origin
+from sixfold import ALL, Context, Event, Tumbling, function, key_by, origin
 from sixfold.bus.base import NewRecord
 from sixfold.functions import AnyFunction
 from sixfold_events.type_registry import TypeRegistry
@@ -51,7 +51,7 @@ class Application:
         self._start_ms = start_ms
         self._rng = rng
         self._classes, self.registry = define_events(prefix)
-        self.functions = App("history", self._declare()).functions
+        self.functions = key_by.expand(self._declare())
 
     def create_event(self, topic: str, payload: Payload) -> Event:
         event: Event = self._classes[topic](**payload._asdict())
@@ -85,8 +85,8 @@ class Application:
                 declaration["delivery"] = "exactly-once"
         joined: dict[str, Any] = {"tables": "rates", "shared_tables": "calls"}
         if options.has_key_by:
-            key_by = {classes["regional"]: "region", classes["rates"]: ALL}
-            joined = {"key_by": key_by, "shared_tables": ["calls", "rates"]}
+            keys = {classes["regional"]: "region", classes["rates"]: ALL}
+            joined = {"key_by": keys, "shared_tables": ["calls", "rates"]}
         reminders = [classes["reminders"]] if options.has_timers else []
         prefix = self._prefix
         clean = function(name=f"{prefix}clean", on=classes["sales"], emits=classes["cleaned"], **concurrent)
