@@ -11,6 +11,7 @@ import asyncio
 import collections
 import contextlib
 import json
+import logging
 import os
 import random
 import signal
@@ -21,6 +22,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
+import structlog
 from tests.support import brokers, buses, naming
 
 from bench import processes
@@ -34,6 +36,7 @@ from sixfold_events.type_registry import TypeRegistry
 
 COUNTS = {"pairs": 2_000, "windows": 6_919, "joins": 1_000, "backfill": 5_000_000}
 APPS = {"pairs": "pairs", "windows": "windows", "joins": "joins", "backfill": "windows"}
+RESULTS: dict[str, type[Event]] = {"pairs": app.Sold, "joins": app.Invoice}
 KILL_INTERVAL_S = 4.0
 SILENCE_S = 120.0
 """Results count as missing if no function commits anything for this long. Kafka waits 45 s for a killed member."""
@@ -138,7 +141,7 @@ class Case:
 
     async def _read_results(self, count: int) -> dict[object, set[object]]:
         """Waits for the results of `count` keys, as long as the functions make progress."""
-        cls = {"pairs": app.Sold, "joins": app.Invoice}.get(self._name, app.DayTotal)
+        cls = RESULTS.get(self._name, app.DayTotal)
         registry, topic = TypeRegistry([cls]), cls.__event__.topic
         partitions = [TopicPartition(topic, number) for number in range((await self._bus.topics())[topic].partitions)]
         results: dict[object, set[object]] = collections.defaultdict(set)
@@ -205,6 +208,7 @@ def main() -> int:
     names = arguments.only.split(",") if arguments.only else list(COUNTS)
     if not set(names) <= COUNTS.keys():
         parser.error(f"--only={arguments.only}, expected some of {','.join(COUNTS)}")
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     results: dict[str, Any] = {}
     with provide_bus(arguments.bus) as url:
         for name in names:
