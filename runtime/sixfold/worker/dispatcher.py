@@ -123,7 +123,8 @@ class Dispatcher:
     def submit(self, partition: Partition, records: Sequence[Record]) -> None:
         """Adds fetched `records` of `partition` to the queues, and wakes idle tasks to handle them."""
         self._queues.add(partition, records)
-        self._wake()
+        if self._idle:  # merged topics may be submitted one record at a time
+            self._wake()
 
     @property
     def running(self) -> int:

@@ -2,11 +2,11 @@
 
 Free of I/O and time.
 
-The records of a queue are handled one after another. With ordering "partition", each partition
-has a queue, and merged partitions (`merge.py`) share one. With "key", the hash of the key selects one of many queues, so the records of a key stay in order. With
-"none", all concurrent handler calls share one queue. Queues that have work and are not being processed are `ready`, and
-are served in the order in which they became ready. If the handler takes batches, a queue with too few records for a
-batch waits until the batch's time window ends.
+The records of a queue are handled one after another. With ordering "partition", each partition has a queue, and merged
+partitions (`merge.py`) share one. With "key", the hash of the key selects one of many queues, so the records of a key
+stay in order. With "none", all concurrent handler calls share one queue. Queues that have work and are not being
+processed are `ready`, and are served in the order in which they became ready. If the handler takes batches, a queue
+with too few records for a batch waits until the batch's time window ends.
 """
 
 from __future__ import annotations
