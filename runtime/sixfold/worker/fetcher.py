@@ -230,7 +230,8 @@ class Fetcher:
                 continue
             self._progress.clear()
             try:
-                await asyncio.wait_for(self._progress.wait(), deadline - asyncio.get_running_loop().time())
+                async with asyncio.timeout_at(deadline):  # on Python 3.11, `wait_for` can lose a cancellation
+                    await self._progress.wait()
             except TimeoutError:
                 self._pause(self.partitions.values())
                 return

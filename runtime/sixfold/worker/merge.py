@@ -258,11 +258,9 @@ class Merger:
             )
 
     async def _wait_until_request_is_due(self) -> None:
-        if not self._groups:
-            await self._needs_request.wait()
-            return
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._needs_request.wait(), RECHECK_INTERVAL_S)
+            async with asyncio.timeout(RECHECK_INTERVAL_S if self._groups else None):
+                await self._needs_request.wait()
 
     async def _request_high_watermarks(self) -> None:
         """Reads the high watermarks of all partitions whose number has held records, in one call."""

@@ -108,6 +108,30 @@ async def test_a_retry_holds_the_other_topics_within_a_limit(ordering: Any, *, i
     assert max(backlogs) <= 60  # the limit with batches, and one fetch
 
 
+def test_a_stop_does_not_start_an_event_whose_predecessor_is_left_to_the_next_owner() -> None:
+    """The payment of key 1 lies before a finished payment, so a stop would otherwise still handle it."""
+    handled: list[Event] = []
+
+    @function(on=TYPES, ordering="key", concurrency=2)
+    async def note(event: Any, ctx: Context) -> None:
+        if isinstance(event, Bill):
+            await asyncio.sleep(1)
+        handled.append(event)
+
+    events = [Bill(number=1), Order(number=1), Payment(number=1)]
+
+    async def run() -> None:
+        async with Harness(note, topics=SINGLE) as harness:
+            await harness.publish(*events, Payment(number=2))
+            await asyncio.sleep(0.5)
+            await harness.stop()
+            harness.start()
+            await harness.until_idle()
+
+    simulation.run(run(), seed=0)
+    assert handled == [Payment(number=2), *events]
+
+
 async def test_emitted_events_keep_their_order_while_the_clock_stands_still() -> None:
     expected = [cls(number=1) for _ in range(600) for cls in (Bill, Payment)]
     handled: list[Event] = []
