@@ -15,12 +15,12 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher
+from sixfold import errors, publisher, row_codec
 from sixfold.bus.base import Record
 from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.state import codec, windows
+from sixfold.state import windows
 from sixfold.state.table import Table
 from sixfold_events import Event, Tombstone, cloudevents
 
@@ -172,8 +172,8 @@ class Context(msgspec.Struct, eq=False):
         declared_type = function.table_types.get(name, value_type)
         if value_type is not Any and value_type != declared_type:
             raise UndeclaredTableError(
-                f"{function.name} opened table {name!r} with the type {codec.format_type(value_type)}, but declares "
-                f"{codec.format_type(declared_type)}; use the same type in both places"
+                f"{function.name} opened table {name!r} with the type {row_codec.format_type(value_type)}, but declares "
+                f"{row_codec.format_type(declared_type)}; use the same type in both places"
             )
         event_key = None if name in function.shared_tables else self._effects.record.key
         return self._effects.open_table(name, declared_type, event_key)

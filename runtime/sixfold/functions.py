@@ -17,9 +17,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
 
-from sixfold import errors, filters, schedule
+from sixfold import errors, filters, row_codec, schedule
 from sixfold.bus.base import EARLIEST, LATEST, Start
-from sixfold.state import codec
 from sixfold.window_specs import Spec
 from sixfold_events import Event
 from sixfold_events.event import get_encrypted_fields
@@ -589,8 +588,8 @@ def check(function: Function[Any, Any]) -> None:
         if function.tables.count(table) > 1:
             raise FunctionDefinitionError(f"{function.name}: the table {table!r} is declared twice; declare it once")
         try:
-            codec.get_codec(value_types.get(table, Any))
-        except (codec.RowTypeError, TypeError) as error:
+            row_codec.get_codec(value_types.get(table, Any))
+        except (row_codec.RowTypeError, TypeError) as error:
             raise FunctionDefinitionError(f"{function.name}: table {table!r}: {error}") from error
     for rule in _RULES:
         if rule.is_broken(function):

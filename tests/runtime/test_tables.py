@@ -20,8 +20,8 @@ from tests.runtime.sample_events import StoredRows
 from sixfold import Batch, BatchContext, Context, Event, function, publisher
 from sixfold.errors import DeclarationError
 from sixfold.functions import FunctionDefinitionError
+from sixfold.row_codec import RowTypeError, RowValueError, get_codec
 from sixfold.state import expiry, rows
-from sixfold.state.codec import RowTypeError, RowValueError, get_codec
 from sixfold.state.row_cache import Tables
 from sixfold.state.table import RowKeyError, Table
 from sixfold.testing import Harness, ManualClock

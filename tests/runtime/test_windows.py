@@ -18,8 +18,8 @@ from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Sessi
 from sixfold.bus import TopicSpec
 from sixfold.errors import DeclarationError
 from sixfold.functions import FunctionDefinitionError
+from sixfold.row_codec import RowValueError
 from sixfold.state import windows
-from sixfold.state.codec import RowValueError
 from sixfold.state.table import RowKeyError, Table
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock

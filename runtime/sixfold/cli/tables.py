@@ -8,11 +8,11 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from sixfold import errors
+from sixfold import errors, row_codec
 from sixfold.cli import base, completion, functions
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.process import Process
-from sixfold.state import codec, queries
+from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
 from sixfold.waits import Wait
@@ -46,7 +46,7 @@ async def list_tables(ctx: typer.Context, process: Process) -> Result:
                     "function": info.function,
                     "table": info.name,
                     "kind": info.kind,
-                    "type": None if value_type is Any else codec.format_type(value_type),
+                    "type": None if value_type is Any else row_codec.format_type(value_type),
                     "partitions": await process.require_bus().count_table_partitions(info.function, info.name),
                 }
             )

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from sixfold import errors
+from sixfold import errors, row_codec
 from sixfold.bus.base import Record
 from sixfold.dashboard import records
 from sixfold.dashboard.blocks import Block, Note, Search, Table, Time, link
 from sixfold.dashboard.panel import View
 from sixfold.functions import TIMERS_TABLE
 from sixfold.process import Process
-from sixfold.state import codec, queries, timers
+from sixfold.state import queries, timers
 from sixfold.state.queries import TableInfo
 
 ROWS_MAX = 200
@@ -42,7 +42,7 @@ async def _render_table(process: Process, info: TableInfo, prefix: str) -> Block
     build = _build_windows_table if info.kind == "windows" else _build_rows_table
     try:
         return await build(process, info, prefix)
-    except (codec.RowTypeError, errors.UsageError) as error:
+    except (row_codec.RowTypeError, errors.UsageError) as error:
         return Note(str(error), "warning")
 
 

@@ -13,11 +13,11 @@ import msgspec
 import msgspec.inspect
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
 from sixfold.functions import AnyFunction
-from sixfold.state import codec, windows
+from sixfold.state import windows
 from sixfold.state.table import Table
 from sixfold_events import Event
 from sixfold_events.types.system import FunctionReport
@@ -292,8 +292,8 @@ def open_table(
     if value_type is not Any:
         if info.value_type not in (Any, value_type):
             raise errors.UsageError(
-                f"table {name!r} of {function.name} has the type {codec.format_type(info.value_type)}, not "
-                f"{codec.format_type(value_type)}; use the declared type"
+                f"table {name!r} of {function.name} has the type {row_codec.format_type(info.value_type)}, not "
+                f"{row_codec.format_type(value_type)}; use the declared type"
             )
         info = info._replace(value_type=value_type)
     return ReadOnlyTable(bus, clock, info, partition)

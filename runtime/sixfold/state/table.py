@@ -9,8 +9,8 @@ from typing import Any, Generic, TypeVar, overload
 
 from sixfold import errors
 from sixfold.bus.base import ROW_BYTES_MAX, Record, Rows
+from sixfold.row_codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state import rows
-from sixfold.state.codec import Codec, RowTypeError, RowValueError, get_codec
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
 from sixfold_events.event import Event, get_key
 

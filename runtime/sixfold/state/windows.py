@@ -38,7 +38,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sixfold import errors
-from sixfold.state.codec import RowValueError
+from sixfold.row_codec import RowValueError
 from sixfold.state.table import Table, TableReader, check_row_key
 from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 
