@@ -95,6 +95,17 @@ async def test_a_row_of_an_event_without_a_key_is_found_in_any_partition() -> No
         assert [await table.get(str(number)) for number in range(12)] == list(range(12))
 
 
+async def test_a_row_is_found_by_the_key_of_key_by() -> None:
+    by_row = function(on=Paid, name="by-row", key_by={Paid: "row"}, tables={"totals": Decimal}, shared_tables="last")(
+        store.handler
+    )
+    async with Harness(by_row) as harness:
+        await harness.publish(*(Paid(owner="ada", row=str(number), cents=100 * number) for number in range(12)))
+        await harness.until_idle()
+        table = create_client(harness).table(by_row, "totals")
+        assert [await table.get(str(number)) for number in range(12)] == list(range(12))
+
+
 async def test_a_key_that_several_partitions_have_needs_a_partition() -> None:
     partitions = [select_partition(key, 6) for key in (b"a", b"a/c")]
     assert len(set(partitions)) == 2
@@ -145,6 +156,8 @@ async def test_a_client_reads_open_windows() -> None:
         assert await client.window(total, HOURS).get("b") == []
         listed = await client.window(total, HOURS).list_windows("a/1", limit=1)
         assert [entry.window.key for entry in listed] == ["a/1"]
+        await harness.advance(2 * 86400)
+        assert await client.window(total, HOURS).get("a") == []
 
 
 async def test_a_client_uses_the_bus_and_the_data_directory_of_the_command_line(

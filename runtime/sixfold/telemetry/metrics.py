@@ -61,7 +61,7 @@ class Counters:
     windows: list[str] = field(default_factory=list)
     dead_letter_topic: str = ""
     waiting_for: str = ""
-    """Set while event time stands still, for example "function rekey, which has not committed sales:3 (2 records)"."""
+    """Set while event time stands still, for example "function rekey, which has not started on sales:3"."""
     stragglers: int = 0
 
     def __post_init__(self) -> None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from tests.runtime.cli.commands import Sixfold, eventually, running
+
+from sixfold.bus.partitioner import select_partition
 
 SHOP = """
 import operator
@@ -34,7 +37,7 @@ DAYS = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
 RECENT = Sliding(name="recent", size_s=86400, initial=0, add=operator.add)
 
 
-@function(on=Booked, windows=[DAYS, RECENT], name="total")
+@function(on=Booked, windows=[DAYS, RECENT], name="total", delay_s=0.05)
 async def total(booked: Booked, ctx: Context) -> None:
     for spec in (DAYS, RECENT):
         await ctx.window(spec).add(booked.shop, 0, booked.cents)
@@ -73,3 +76,25 @@ def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfo
     assert sixfold.json(*app, "table", "get", "total", "recent", "ada")[0]["value"] == 150
     assert "--app" in sixfold.run_failing("table", "get", "total", "recent", "ada", code=2)
     assert "belongs to Sixfold" in sixfold.run_failing("table", "scan", "kms.serve", "state", code=2)
+
+
+@pytest.mark.slow
+def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(sixfold: Sixfold, app: list[str]) -> None:
+    def read_status() -> dict[str, str]:
+        return {function["name"]: function["status"] for function in sixfold.json("status")["functions"]}
+
+    sixfold.rewrite(SHOP)
+    publish_sales(sixfold, app, "ada", "ada")
+    sixfold.run_ok(*app, "publish", "booked", "--data", '{"shop": "ada", "cents": 1}')  # it must come after the sales
+    sixfold.spawn(*app, "run", "--detach", "total").check_returncode()
+    try:
+        eventually(lambda: read_status() == {"total": "waiting"}, "its time stands still")
+        cause = f"for function book, which has committed sales:{select_partition(b'ada', 6)} up to offset 0 of 2"
+        for command in (["status"], ["functions"], ["top", "--once"]):
+            assert cause in sixfold.run_ok(*command, "--json")
+            assert "waiting" in sixfold.run_ok(*command)
+        with running(sixfold, *app, "run", "book", ready="assigned"):
+            eventually(lambda: read_status()["total"] == "ok", "its time advances")
+            eventually(lambda: "301" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added")
+    finally:
+        sixfold.spawn("down")

@@ -85,7 +85,6 @@ class ReaderReplicas:
             await restorer.read(ranges, progress)
         finally:
             self._check_losses(log, losses)
-        progress.finish()
         await restorer.sweep()
 
     def _check_losses(self, log: TopicPartition, losses: int) -> None:
