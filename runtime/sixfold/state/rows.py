@@ -1,6 +1,6 @@
 """The stored form of a table's rows. Use it to read rows without a `Table`.
 
-A row's key is UTF-8 text, and its value is MessagePack (`codec.py`). A row that expires has two additions:
+A row's key is UTF-8 text, and its value is MessagePack (`row_codec.py`). A row that expires has two additions:
 
 - Its value begins with the byte 0xC1, which MessagePack never uses, and the time of expiry.
 - An index entry says when to delete it. The entry's key is the byte 0xFF, which UTF-8 never uses, that time, and the
