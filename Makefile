@@ -2,13 +2,14 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-BUS ?= embedded
 # Tests wait more than they compute. A file's tests stay in one process, in their order; the longest files come first.
 PROCESSES ?= 3
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
 SEEDS ?= 500
 FIRST ?= 0
 MUTATION ?=
+MODEL ?= worker
+BUS ?= embedded
 MINUTES ?= 10
 TARGETS ?=
 TURNS ?= 5
@@ -28,7 +29,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate simulate-worker fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -123,6 +124,9 @@ compare: $(STAMP) ## Measure this checkout against another revision (REV=main BE
 
 simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
+
+simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker SEEDS=500 FIRST=0 BUS=embedded or kafka)
+	$(BIN)/python -m tests.models --model $(MODEL) --seeds $(SEEDS) --first $(FIRST) --bus $(BUS)
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'

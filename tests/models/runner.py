@@ -1,0 +1,54 @@
+"""Runs the seeds of a model: a generated test that compares real workers with a sequential computation.
+
+A model is a module of this package with `async def check(seed: int, bus: str) -> object`. `bus` is the URL for a
+`Harness`. The function raises if the results are wrong, and otherwise returns the history of the run. On the embedded
+log it runs on virtual time, and the history must depend only on the seed. On Kafka, many seeds run concurrently, so
+each call needs its own topics and groups.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any
+
+from sixfold.testing import simulation
+
+EMBEDDED = "embedded:"
+CONCURRENCY = 10
+"""Seeds that run at the same time on Kafka, where a seed mostly waits for rebalances."""
+
+Check = Callable[[int, str], Coroutine[Any, Any, object]]
+
+
+def load(model: str) -> Check:
+    check: Check = importlib.import_module(f"tests.models.{model}").check
+    return check
+
+
+def simulate(model: str, seed: int) -> object:
+    """Runs one seed on the embedded log, and returns its history."""
+    try:
+        return simulation.run(load(model)(seed, EMBEDDED), seed=seed)
+    except Exception as error:
+        error.add_note(f"Repeat it with: make simulate-worker MODEL={model} FIRST={seed} SEEDS=1")
+        raise
+
+
+async def run_on_kafka(model: str, seeds: Iterable[int], bootstrap: str) -> dict[int, Exception]:
+    """Runs `seeds` in real time. Returns the error of each seed that failed."""
+    check = load(model)
+    remaining = iter(seeds)
+    failures: dict[int, Exception] = {}
+
+    async def run_remaining() -> None:
+        for seed in remaining:
+            try:
+                await check(seed, f"kafka://{bootstrap}")
+            except Exception as error:
+                error.add_note(f"Repeat it with: make simulate-worker MODEL={model} FIRST={seed} SEEDS=1 BUS=kafka")
+                failures[seed] = error
+
+    await asyncio.gather(*(run_remaining() for _ in range(CONCURRENCY)))
+    return failures

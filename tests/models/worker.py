@@ -1,0 +1,403 @@
+"""The worker against a sequential loop. A seed draws the options of a function, its events, and faults."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import datetime
+import functools
+import itertools
+import random
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tests.models.runner import EMBEDDED
+
+from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function, publisher
+from sixfold.bus import NewRecord, Record, TopicSpec
+from sixfold.bus.partitioner import select_partition
+from sixfold.functions import AnyFunction, Delivery, Ordering
+from sixfold.state import timers
+from sixfold.testing import LIMITS, Faults, Harness, faults
+from sixfold.worker.settings import WorkerSettings
+
+TIMEOUT_S = 10.0
+SOON = datetime.timedelta(seconds=0.3)
+"""Delay of the timers that fire during a run."""
+LATER = datetime.timedelta(days=1)
+"""Delay of the named timers, which are still stored at the end."""
+ACTIONS = ("add", "add", "add", "delete", "set timer", "cancel timer", "remind")
+ERRORS = ("temporary", "temporary", "timeout", "permanent", "broken")
+
+
+class Step(NamedTuple):
+    """An input event. Its handler first does `action`, and then fails in the first `failures` attempts."""
+
+    number: int
+    key: str
+    topic: int
+    action: str
+    error: str
+    failures: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """Everything that a seed decides."""
+
+    has_tables: bool
+    ordering: Ordering
+    delivery: Delivery
+    concurrency: int
+    retry: Retry
+    batch: Batch | None
+    raises: bool
+    """Whether the handler raises its errors. A batch handler otherwise reports them with `ctx.fail`."""
+    topics: int
+    partitions: int
+    faults: Faults
+    settings: WorkerSettings = field(repr=False)
+    steps: list[Step] = field(default_factory=list)
+    """In the order of publishing. A step that is listed twice is published twice with the same event id."""
+
+    @property
+    def is_ordered(self) -> bool:
+        return self.ordering != "none" and self.retry.mode == "in_place"
+
+    @property
+    def fails_whole_batches(self) -> bool:
+        """Whether an error counts as an attempt of all events that happen to be in the batch."""
+        return self.batch is not None and self.raises and not self.batch.bisect
+
+
+def draw_program(seed: int, rng: random.Random) -> Program:
+    has_tables = rng.random() < 0.4
+    ordering: Ordering = "partition" if has_tables else rng.choice(["partition", "key", "none"])
+    uses_retry_topic = not has_tables and ordering != "key" and rng.random() < 0.5
+    deliveries: list[Delivery] = ["at-least-once", "exactly-once"]
+    if ordering != "none":
+        deliveries += ["effectively-once", "effectively-once"]
+    batch = None
+    if rng.random() < 0.5:
+        bisect = uses_retry_topic or rng.random() < 0.5
+        batch = Batch(size=rng.randint(1, 8), window_s=rng.choice([0, 0.05]), bisect=bisect)
+    shares = {kind: rng.choice([0, 0, 0.05, 0.2]) for kind in faults.KINDS if kind != "duplicate"}
+    program = Program(
+        has_tables=has_tables,
+        ordering=ordering,
+        delivery=rng.choice(deliveries),
+        concurrency=rng.choice([1, 2, 4]),
+        retry=Retry(attempts_max=rng.randint(1, 4), backoff_s=0.03, mode="topic" if uses_retry_topic else "in_place"),
+        batch=batch,
+        raises=batch is None or rng.random() < 0.4,
+        topics=rng.randint(1, 2),
+        partitions=rng.randint(1, 3),
+        faults=Faults(seed=seed, slow_s=0.3, **shares),
+        settings=dataclasses.replace(
+            LIMITS,
+            fetch_records_max=rng.choice([1, 3, 100]),
+            backlog_records_max=rng.choice([4, 2_000]),
+            uncommitted_records_max=rng.choice([2, 5_000]),
+            commit_bytes_max=rng.choice([500, LIMITS.commit_bytes_max]),
+            linger_s=rng.choice([0.001, 0.05]),
+        ),
+    )
+    return dataclasses.replace(program, steps=draw_steps(program, rng))
+
+
+def draw_steps(program: Program, rng: random.Random) -> list[Step]:
+    attempts_max = program.retry.attempts_max
+    keys = "abcdef"[: rng.randint(1, 6)]
+    # A copy has the time of its original, so its place among the events of another topic is not defined.
+    may_repeat = program.topics == 1 or program.delivery == "effectively-once"
+    repeat_share = rng.choice([0, 0.2]) if may_repeat else 0
+    steps: list[Step] = []
+    for number in range(rng.randint(5, 25)):
+        if steps and rng.random() < repeat_share:
+            steps.append(rng.choice(steps))
+            continue
+        error = rng.choice(ERRORS) if rng.random() < 0.3 else ""
+        if error == "timeout" and not program.raises:
+            error = "temporary"
+        failures = rng.randint(1, attempts_max) if error else 0
+        if program.fails_whole_batches and error != "broken":  # no dead letters: they would depend on the batches
+            error, failures = "temporary", min(failures, attempts_max - 1)
+        steps.append(
+            Step(number, rng.choice(keys), rng.randrange(program.topics), rng.choice(ACTIONS), error, failures)
+        )
+    return steps
+
+
+class Output(NamedTuple):
+    """What the handler emits for a step."""
+
+    number: int
+    total: int
+    attempt: int
+
+
+@dataclass
+class Results:
+    outputs: list[Output] = field(default_factory=list)
+    reminders: list[int] = field(default_factory=list)
+    """Numbers of the steps whose timers have fired."""
+    dead_letters: list[tuple[int, int]] = field(default_factory=list)
+    """Number of the step, and its attempts."""
+    rows: dict[str, int] = field(default_factory=dict)
+    timers: dict[str, int] = field(default_factory=dict)
+    """For each stored timer, the number of the step that set it."""
+
+
+def get_timer_name(program: Program, step: Step) -> str:
+    return step.key if program.is_ordered else f"{step.key}/{step.number}"
+
+
+def compute_expected(program: Program) -> Results:
+    """The model: handles one step after another, without faults."""
+    results = Results()
+    steps = dict.fromkeys(program.steps) if program.delivery == "effectively-once" else program.steps
+    for step in steps:
+        if step.error in ("permanent", "broken"):
+            results.dead_letters.append((step.number, 1))
+            continue
+        if step.failures == program.retry.attempts_max:
+            results.dead_letters.append((step.number, step.failures))
+            continue
+        if step.action == "add" and program.has_tables:
+            results.rows[step.key] = 3 * results.rows.get(step.key, 0) + step.number + 1  # the order matters
+        elif step.action == "delete":
+            results.rows.pop(step.key, None)
+        elif step.action == "set timer":
+            results.timers[get_timer_name(program, step)] = step.number
+        elif step.action == "cancel timer":
+            results.timers.pop(get_timer_name(program, step), None)
+        elif step.action == "remind":
+            results.reminders.append(step.number)
+        attempt = 0 if program.fails_whole_batches else step.failures + 1
+        results.outputs.append(Output(step.number, results.rows.get(step.key, 0), attempt))
+    return results
+
+
+class EventTypes(NamedTuple):
+    inputs: list[Any]
+    handled: Any
+    reminder: Any
+
+
+@functools.lru_cache(maxsize=1)
+def define_events(name: str) -> EventTypes:
+    class First(Event, topic=f"{name}.first", key="key"):
+        key: str
+        number: int
+
+    class Second(Event, topic=f"{name}.second", key="key"):
+        key: str
+        number: int
+
+    class Handled(Event, topic=f"{name}.handled"):
+        number: int
+        total: int
+        attempt: int
+
+    class Reminder(Event, topic=f"{name}.reminder"):
+        number: int
+
+    return EventTypes([First, Second], Handled, Reminder)
+
+
+class Run:
+    """One run of a program on real workers."""
+
+    def __init__(self, program: Program, bus: str, rng: random.Random) -> None:
+        self.program = program
+        self.calls: list[tuple[float, int, int]] = []
+        """Time, step and attempt of each call of the handler."""
+        self.output_records: list[Record] = []
+        self._bus = bus
+        self._rng = rng
+        self._steps = {step.number: step for step in program.steps}
+        name = "model" if bus == EMBEDDED else f"model-{uuid.uuid4().hex[:12]}"
+        self._types = define_events(name)
+        self._function: AnyFunction = function(
+            name=name,
+            on=self._types.inputs[: program.topics],
+            emits=[self._types.handled, self._types.reminder],
+            tables="totals" if program.has_tables else (),
+            ordering=program.ordering,
+            delivery=program.delivery,
+            dedupe_s=LATER.total_seconds(),
+            concurrency=program.concurrency,
+            retry=program.retry,
+            batch=program.batch,
+            timeout_s=TIMEOUT_S,
+        )(self._handle if program.batch is None else self._handle_batch)
+
+    async def _handle(self, event: Any, ctx: Context) -> None:
+        step = self._steps[event.number]
+        self.calls.append((ctx.clock.monotonic(), step.number, ctx.attempt))
+        total = await self._update_row(step, ctx) if self.program.has_tables else 0
+        reminder = self._types.reminder(number=step.number)
+        if step.action == "set timer":
+            ctx.schedule(LATER, reminder, name=get_timer_name(self.program, step))
+        elif step.action == "cancel timer":
+            ctx.unschedule(get_timer_name(self.program, step))
+        elif step.action == "remind":
+            ctx.schedule(SOON, reminder)
+        attempt = 0 if self.program.fails_whole_batches else ctx.attempt
+        ctx.emit(self._types.handled(number=step.number, total=total, attempt=attempt))
+        if step.error == "permanent":
+            raise PermanentError("never")
+        if ctx.attempt <= step.failures:
+            if step.error == "timeout" and self._bus == EMBEDDED:  # on Kafka it would take real time
+                await asyncio.Event().wait()
+            raise TemporaryError("not yet")
+
+    async def _update_row(self, step: Step, ctx: Context) -> int:
+        table = ctx.table("totals")
+        if step.action == "add":
+            table.put(step.key, 3 * await table.get(step.key, 0) + step.number + 1)
+        elif step.action == "delete":
+            table.delete(step.key)
+        return await table.get(step.key, 0)
+
+    async def _handle_batch(self, events: list[Any], ctx: BatchContext) -> None:
+        for index, event in enumerate(events):
+            try:
+                await self._handle(event, ctx[index])
+            except (PermanentError, TemporaryError) as error:
+                if self.program.raises:
+                    raise
+                ctx.fail(index, error)
+
+    async def execute(self) -> Results:
+        program = self.program
+        topics = [TopicSpec(name=name, partitions=program.partitions) for name in self._function.topics]
+        topics += [TopicSpec(name=cls.__event__.topic, partitions=1) for cls in self._function.emits]
+        async with Harness(
+            self._function,
+            bus=self._bus,
+            topics=topics,
+            limits=program.settings,
+            seed=program.faults.seed,
+            faults=program.faults,
+            allow_dead_letters=True,
+        ) as harness:
+            await self._publish(harness)
+            within_s = 2_000 if self._bus == EMBEDDED else 120
+            await harness.until_idle(within_s)
+            await harness.clock.sleep(SOON.total_seconds())
+            await harness.until_idle(within_s)
+            return await self._read_results(harness)
+
+    async def _publish(self, harness: Harness) -> None:
+        """Publishes the steps in groups: some to a running function, and some while it is stopped."""
+        records: dict[Step, NewRecord] = {}
+        remaining = self.program.steps
+        while remaining:
+            size = self._rng.randint(1, 15)
+            group, remaining = remaining[:size], remaining[size:]
+            is_stopped = self._rng.random() < 0.25
+            if is_stopped:
+                await harness.stop()
+            for _, steps in itertools.groupby(group, key=lambda step: step.topic):  # one call has no order of topics
+                await harness.publish_records(
+                    *(records.setdefault(step, self._encode(step, harness)) for step in steps)
+                )
+            if is_stopped:
+                harness.start()
+            await harness.clock.sleep(self._rng.choice([0, 0.002, 0.1]))
+
+    def _encode(self, step: Step, harness: Harness) -> NewRecord:
+        event = self._types.inputs[step.topic](key=step.key, number=step.number)
+        record = publisher.create_record(event, source="/model", clock=harness.clock, event_id=str(step.number))
+        if step.error == "broken":
+            return NewRecord(record.topic, b"\xff", record.key, record.headers, None, record.timestamp_ms)
+        return record
+
+    async def _read_results(self, harness: Harness) -> Results:
+        results = Results()
+        decode = harness.process.registry.decode_as
+        self.output_records = await harness.records(self._types.handled.__event__.topic)
+        for record in self.output_records:
+            event: Any = decode(self._types.handled, record.value, record.headers)
+            results.outputs.append(Output(event.number, event.total, event.attempt))
+        results.reminders = [event.number for event in await harness.emitted(self._types.reminder)]
+        for letter in await harness.dead_letters(self._function):
+            results.dead_letters.append((int(dict(letter.headers)["ce_id"] or b""), letter.attempts))
+        if self.program.has_tables:
+            results.rows = await harness.table(self._function, "totals")
+        for name, row in (await harness.table_rows(self._function, timers.TABLE)).items():
+            timer = timers.decode(row)
+            reminder: Any = decode(self._types.reminder, timer.value, timer.headers)
+            results.timers[name.decode().removeprefix(timers.NAMED_PREFIX)] = reminder.number
+        return results
+
+
+def may_repeat_outputs(program: Program, bus: str) -> bool:
+    """Whether a fault of the program can store the outputs of one call twice."""
+    if program.delivery == "exactly-once":
+        return False
+    is_interrupted = bus != EMBEDDED and program.faults.rebalance > 0
+    return is_interrupted or program.faults.crash_after_outputs > 0 or program.faults.commit_timeout > 0
+
+
+def group_ordered(program: Program, outputs: Iterable[Output]) -> dict[object, list[Output]]:
+    """Returns the lists of outputs whose order the function guarantees."""
+    steps = {step.number: step for step in program.steps}
+    groups: dict[object, list[Output]] = {}
+    for output in outputs:
+        step = steps[output.number]
+        if program.ordering == "none" or (program.retry.mode == "topic" and step.failures):
+            continue
+        scope = step.key if program.ordering == "key" else select_partition(step.key.encode(), program.partitions)
+        groups.setdefault(scope, []).append(output)
+    return groups
+
+
+def expect_equal(what: str, actual: object, expected: object) -> None:
+    assert actual == expected, f"{what} differ\nexpected {expected}\nfound    {actual}"
+
+
+def compare(program: Program, bus: str, actual: Results, expected: Results) -> None:
+    expect_equal("rows", actual.rows, expected.rows)
+    expect_equal("timers", actual.timers, expected.timers)
+    may_repeat = may_repeat_outputs(program, bus)
+    normalize: Callable[[Any], Sequence[Any]] = (lambda values: [*dict.fromkeys(values)]) if may_repeat else list
+    outputs, expected_outputs = normalize(actual.outputs), normalize(expected.outputs)
+    expect_equal("outputs", sorted(outputs), sorted(expected_outputs))
+    expect_equal("orders", group_ordered(program, outputs), group_ordered(program, expected_outputs))
+    if len(set(program.steps)) < len(program.steps):
+        # The timer of a copy may replace that of its original. A copy of a failed event may be skipped or fail too.
+        normalize = lambda values: [*dict.fromkeys(values)]  # noqa: E731
+    expect_equal("reminders", Counter(normalize(actual.reminders)), Counter(normalize(expected.reminders)))
+    expect_equal("dead letters", Counter(normalize(actual.dead_letters)), Counter(normalize(expected.dead_letters)))
+
+
+def check_event_ids(program: Program, outputs: Sequence[Output], records: Sequence[Record]) -> None:
+    """A repeated output has the id of the first one, and no other output has this id."""
+    counts = Counter(step.number for step in program.steps)
+    pairs = {
+        (output.number, dict(record.headers)["ce_id"])
+        for output, record in zip(outputs, records, strict=True)
+        if counts[output.number] == 1
+    }
+    numbers = {number for number, _ in pairs}
+    event_ids = {event_id for _, event_id in pairs}
+    assert len(pairs) == len(numbers) == len(event_ids), f"expected one event id for each step, found {sorted(pairs)}"
+
+
+async def check(seed: int, bus: str) -> object:
+    rng = random.Random(seed)
+    program = draw_program(seed, rng)
+    run = Run(program, bus, rng)
+    try:
+        results = await run.execute()
+        compare(program, bus, results, compute_expected(program))
+        check_event_ids(program, results.outputs, run.output_records)
+    except Exception as error:
+        error.add_note(repr(program))
+        raise
+    return run.calls, run.output_records, results
