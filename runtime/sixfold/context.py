@@ -278,7 +278,7 @@ class BatchContext(Sequence[Context]):
 
     @property
     def attempt(self) -> int:
-        """The highest attempt number of the batch's records, from 1. Records from a retry topic may differ in it."""
+        """The highest attempt number of the batch's records, from 1. Each has its own: `ctx[index].attempt`."""
         return self._effects.attempt
 
     @property

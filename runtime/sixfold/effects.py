@@ -230,7 +230,7 @@ class BatchEffects:
         self.records = records
         self.process = process
         self.attempts = attempts
-        """The attempt number of each record. Records from a retry topic may have different numbers."""
+        """The attempt number of each record."""
         self.failures: dict[int, BaseException] = {}
         """The errors that the handler passed to `ctx.fail`, by the record's index."""
         self.by_index: dict[int, Effects] = {}

@@ -256,7 +256,7 @@ class Run:
             raise TemporaryError("not yet")
 
     async def _update_row(self, step: Step, ctx: Context) -> int:
-        table = ctx.table("totals")
+        table = ctx.table("totals", int)
         if step.action == "add":
             table.put(step.key, 3 * await table.get(step.key, 0) + step.number + 1)
         elif step.action == "delete":

@@ -2,7 +2,8 @@
 
 Before the call, records that cannot be decoded or are too old go to the dead-letter topic one by one, and filtered
 records complete. If the whole batch fails, it is retried with the same records. If only some records fail, the others
-complete. The failed ones are retried, together with those that must stay in order behind them.
+complete. The failed ones are retried, together with those that must stay in order behind them. Each record
+has its own count of attempts, which only its failures increase.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import executor, queues, retry
 from sixfold.worker.partition import Partition
 from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, to_attempt_error
-from sixfold.worker.queues import Chunk
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import UnknownSchemaError
 
@@ -36,81 +36,90 @@ class BatchProcessor(Processor):
         self, slot: executor.WorkerSlot, queue: queues.RecordQueue, *, exclusive: bool = False
     ) -> None:
         """Takes one batch of records from `queue`, calls the handler, and completes or retries the records."""
-        count, attempt = self._plan_next_chunk(queue, exclusive=exclusive)
-        items = self._mark_started(self._queues.take(queue, count), attempt)
+        count = self._plan_next_chunk(queue, exclusive=exclusive)
+        items, has_failed = self._mark_started(self._queues.take(queue, count))
         now = self._monotonic()
         if not items:
             return
-        if attempt > self._function.retry.attempts_max:
-            for item in items:
-                self._dead_letter_exhausted(item, attempt - 1)
-            return
         if (open_until_s := self._get_breaker_open_until(now)) is not None:
-            self._retry_later(queue, items, [Chunk(len(items), attempt)], open_until_s)
+            self._retry_later(queue, items, [len(items)], open_until_s)
             return
-        items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), attempt, now)
-        deliverable, events = await self._select_deliverable(items, decoded, attempt, now) if items else ((), ())
+        items, decoded = self._postpone_undecodable(queue, items, await self._decode_batch(items), now)
+        deliverable, events = await self._select_deliverable(items, decoded, now) if items else ((), ())
         if not deliverable:
             self._cancel_breaker_call()
             return
-        effects = self._create_effects(deliverable, attempt)
-        error = await self._run_attempt(slot, events, deliverable, effects, attempt, now)
+        effects = self._create_effects(deliverable, has_failed=has_failed)
+        error = await self._run_attempt(slot, events, deliverable, effects, now)
         now, started_s = self._monotonic(), now
         self._counters.observe(now - started_s)
         self._counters.observe_batch(len(events))
         self._record_breaker_result(error or next(iter(effects.failures.values()), None), now)
         if error is not None:
-            self._fail_batch(queue, deliverable, attempt, error, now)
+            self._fail_batch(queue, deliverable, effects.attempts, error, now)
         elif effects.is_empty() and deliverable[0].partition.deduplicator is None:
             self._complete_all(deliverable)
         else:
-            await self._complete_batch(queue, deliverable, effects, attempt, now)
+            await self._complete_batch(queue, deliverable, effects, now)
 
-    def _create_effects(self, items: Sequence[queues.QueuedRecord], attempt: int) -> BatchEffects:
-        """Returns empty effects for a batch. For records of the retry topic, they refer to the original records."""
+    def _create_effects(self, items: Sequence[queues.QueuedRecord], *, has_failed: bool) -> BatchEffects:
+        """Returns empty effects for a batch. For records of the retry topic, they refer to the original records.
+
+        `has_failed` tells whether one of the records has failed in its partition before.
+        """
         records = [item.record for item in items]
         partitions = [item.partition for item in items]
-        attempts = [attempt] * len(items)
+        attempts = [1] * len(items)
+        if has_failed or self._retry_topic is not None:
+            attempts = [self._compute_attempt_number(item) for item in items]
         if self._retry_topic is not None:
-            attempts = [self._compute_attempt_number(record, attempt) for record in records]
             records = [self._get_original(record) for record in records]
         return BatchEffects(self._function, records, partitions, self._process, attempts)
 
-    def _plan_next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> Chunk:
-        """Returns the number of records in the next batch from `queue`, and the batch's attempt number.
+    def _plan_next_chunk(self, queue: queues.RecordQueue, *, exclusive: bool) -> int:
+        """Returns the number of records in the next batch from `queue`.
 
         Records that failed together before a restart are retried together. `exclusive` is true if one of these records
         may have crashed the process. In that case, if the function has the batch option `bisect`, each batch has one
         record.
         """
         assert self._function.batch is not None
-        count, attempt = queue.chunks.popleft() if queue.chunks else (self._function.batch.size, 1)
+        if queue.chunks:
+            return queue.chunks.popleft()
         first = queue.items[0]
-        record, partition = first.record, first.partition
-        if attempt > 1 or not partition.attempts:
-            return Chunk(count, attempt)
-        failed_attempts = partition.attempts.get(record.offset, 0)
+        if not first.partition.attempts:
+            return self._function.batch.size
         if exclusive and self._function.batch.bisect:
-            return Chunk(1, failed_attempts + 1)
-        head = itertools.islice(queue.items, count)
-        same_attempt = itertools.takewhile(
-            lambda item: item.partition.attempts.get(item.record.offset, 0) == failed_attempts, head
-        )
-        return Chunk(sum(1 for _ in same_attempt), failed_attempts + 1)
+            return 1
+        failed_attempts = _count_failed_attempts(first)
+        head = itertools.islice(queue.items, self._function.batch.size)
+        same_attempt = itertools.takewhile(lambda item: _count_failed_attempts(item) == failed_attempts, head)
+        return sum(1 for _ in same_attempt)
 
-    def _mark_started(self, items: list[queues.QueuedRecord], attempt: int) -> list[queues.QueuedRecord]:
-        """Returns the `items` that this worker may still handle, and marks them as started."""
+    def _mark_started(self, items: list[queues.QueuedRecord]) -> tuple[list[queues.QueuedRecord], bool]:
+        """Marks the `items` that this worker may still handle as started. Dead-letters those without attempts left.
+
+        Returns the others, and whether one of them has failed before.
+        """
         started = []
+        has_failed = False
+        is_stopped = self.stopped()
         for item in items:
             record, partition = item.record, item.partition
-            is_leaving = not partition.accepting or self.stopped()
-            if is_leaving and not partition.fills_gap(record, attempt):
+            failed_attempts = _count_failed_attempts(item) if partition.attempts else 0
+            is_leaving = is_stopped or not partition.accepting
+            if is_leaving and not partition.fills_gap(record, failed_attempts + 1):
                 self._on_partition_idle()
                 continue
             if record.offset > partition.highest:
                 partition.highest = record.offset
+            if failed_attempts:
+                if failed_attempts >= self._function.retry.attempts_max:
+                    self._dead_letter_exhausted(item, failed_attempts)
+                    continue
+                has_failed = True
             started.append(item)
-        return started
+        return started, has_failed
 
     async def _decode_batch(self, items: Sequence[queues.QueuedRecord]) -> list[Event | Exception | SkipReason]:
         """Decodes the records in `items`. Returns for each one its event, the reason to skip it, or the error.
@@ -151,7 +160,6 @@ class BatchProcessor(Processor):
         queue: queues.RecordQueue,
         items: list[queues.QueuedRecord],
         decoded: list[Event | Exception | SkipReason],
-        attempt: int,
         now_s: float,
     ) -> tuple[list[queues.QueuedRecord], list[Event | Exception | SkipReason]]:
         """Returns those records of the batch `items` that can be handled now, and their decoded events.
@@ -181,15 +189,15 @@ class BatchProcessor(Processor):
             self._queues.put_back(queue, postponed)
         else:
             queue = self._postpone(queue, postponed, now_s + wait_s)
-        if attempt > 1 or queue.chunks:  # otherwise they join the next batch, so that later records are not blocked
-            queue.chunks.appendleft(Chunk(len(postponed), attempt))
+        if queue.chunks or any(map(_count_failed_attempts, postponed)):
+            # Otherwise they join the next batch, so that later records are not blocked.
+            queue.chunks.appendleft(len(postponed))
         return [items[index] for index in readable], [decoded[index] for index in readable]
 
     async def _select_deliverable(
         self,
         items: Sequence[queues.QueuedRecord],
         decoded: Sequence[Event | Exception | SkipReason],
-        attempt: int,
         now_s: float,
     ) -> tuple[Sequence[queues.QueuedRecord], Sequence[Event]]:
         """Returns the records in `items` that must be passed to the handler, and their events.
@@ -220,7 +228,7 @@ class BatchProcessor(Processor):
                     elif digest is not None:
                         digests.add(digest)
             except Exception as error:
-                self._handle_failure(item, self._compute_attempt_number(record, attempt), error, now_s)
+                self._handle_failure(item, self._compute_attempt_number(item), error, now_s)
                 continue
             if isinstance(event, SkipReason):
                 self._count_skipped(event, self._get_original(record))
@@ -236,7 +244,6 @@ class BatchProcessor(Processor):
         events: Sequence[Event],
         items: Sequence[queues.QueuedRecord],
         effects: BatchEffects,
-        attempt: int,
         now_s: float,
     ) -> BaseException | None:
         """Calls the handler with a batch of events. Returns the exception that the handler raised, or None."""
@@ -252,7 +259,7 @@ class BatchProcessor(Processor):
             slot.started_s = now_s
             if self._journal is not None:
                 in_flight = [(item.record, item.partition.journal_number) for item in items]
-                self._journal.begin(slot.number, in_flight, attempt)
+                self._journal.begin(slot.number, in_flight, min(effects.attempts))
             call: tracing.Handler = functools.partial(self._executor.call, slot)
             if self._process.tracing is not None:
                 system = tracing.get_messaging_system(self._process.bus_url)
@@ -273,7 +280,6 @@ class BatchProcessor(Processor):
         queue: queues.RecordQueue,
         items: Sequence[queues.QueuedRecord],
         effects: BatchEffects,
-        attempt: int,
         now_s: float,
     ) -> None:
         """Completes the records of a batch after the handler has returned.
@@ -291,7 +297,7 @@ class BatchProcessor(Processor):
             error = effects.failures.get(index)
             if error is None and has_dropped_rows:
                 # This record saw the rows of a dead letter: with tables, a batch has one partition number.
-                self._retry_later(queue, items[index:], [Chunk(len(items) - index, attempt)], now_s)
+                self._retry_later(queue, items[index:], [len(items) - index], now_s)
                 return
             if error is None:
                 error = await self._complete_record(item, effects.by_index.get(index))
@@ -305,7 +311,7 @@ class BatchProcessor(Processor):
             elif effects[index].has_written_rows:
                 has_dropped_rows = True
         if retries:
-            self._retry_later(queue, retries, [Chunk(len(retries), attempt + 1)], due_s)
+            self._retry_later(queue, retries, [len(retries)], due_s)
 
     async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
         """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
@@ -318,12 +324,12 @@ class BatchProcessor(Processor):
         self._succeed(record, partition, results, digest)
         return None
 
-    def _compute_attempt_number(self, record: Record, attempt: int) -> int:
-        """Returns the attempt number of `record` in the `attempt`-th try of its batch.
+    def _compute_attempt_number(self, item: queues.QueuedRecord) -> int:
+        """Returns the number of the record's next attempt.
 
         It includes the attempts that the record had before it came back through the retry topic.
         """
-        return attempt + self._unwrap_retry(record).attempt - 1
+        return _count_failed_attempts(item) + self._unwrap_retry(item.record).attempt
 
     def _get_ordering_scope(self, index: int, record: Record, partition: Partition) -> object:
         """Returns a value that is equal for all records of a batch that must be handled in order with `record`.
@@ -342,11 +348,15 @@ class BatchProcessor(Processor):
         self,
         queue: queues.RecordQueue,
         items: Sequence[queues.QueuedRecord],
-        attempt: int,
+        attempts: Sequence[int],
         error: BaseException,
         now_s: float,
     ) -> None:
-        """Handles an exception of the handler: retries the batch or its halves, or dead-letters all its records."""
+        """Handles an exception of the handler: retries the batch or its halves, or dead-letters its records.
+
+        `attempts` has the attempt number of each record. The batch is retried if one of them has an attempt left.
+        """
+        attempt = min(attempts)
         assert self._function.batch is not None
         bisect = self._function.batch.bisect and len(items) > 1
         decision = retry.decide_after_attempt(self._function.retry, attempt, error, now_s, self._rng, bisect=bisect)
@@ -360,31 +370,43 @@ class BatchProcessor(Processor):
                 reason=retry.describe(error),
             )
             half = len(items) // 2
-            self._retry_later(queue, items, [Chunk(half, attempt), Chunk(len(items) - half, attempt)], decision.at_s)
+            self._retry_later(queue, items, [half, len(items) - half], decision.at_s)
             return
         if self._function.uses_retry_topic and not isinstance(decision, retry.Drop | retry.StopFunction):
-            for item in items:  # each record has its own attempt count
-                self._handle_failure(item, self._compute_attempt_number(item.record, attempt), error, now_s)
+            for item, own_attempt in zip(items, attempts, strict=True):
+                self._handle_failure(item, own_attempt, error, now_s)
             return
         if isinstance(decision, retry.SendToDeadLetters):
             self._counters.failures += 1
-            for item in items:
-                self._send_to_dead_letters(item, attempt, error, decision.reason)
+            for item, own_attempt in zip(items, attempts, strict=True):
+                self._send_to_dead_letters(item, own_attempt, error, decision.reason)
             return
-        if (retry_decision := self._apply_decision(decision, items[0], attempt, error, now_s)) is not None:
-            for item in items:
-                item.partition.fail(item.record, attempt)
-            self._retry_later(queue, items, [Chunk(len(items), retry_decision.attempt)], retry_decision.at_s)
+        retry_decision = self._apply_decision(decision, items[attempts.index(attempt)], attempt, error, now_s)
+        if retry_decision is None:
+            return
+        retries = []
+        for item, own_attempt in zip(items, attempts, strict=True):
+            if own_attempt >= self._function.retry.attempts_max:
+                self._handle_failure(item, own_attempt, error, now_s)  # a dead letter
+            else:
+                item.partition.fail(item.record, own_attempt)
+                retries.append(item)
+        self._retry_later(queue, retries, [len(retries)], retry_decision.at_s)
 
     def _retry_later(
         self,
         queue: queues.RecordQueue,
         items: Sequence[queues.QueuedRecord],
-        chunks: Sequence[Chunk],
+        chunks: Sequence[int],
         at_s: float,
     ) -> None:
         delayed_queue = self._postpone(queue, items, at_s)
         delayed_queue.chunks.extendleft(reversed(chunks))
+
+
+def _count_failed_attempts(item: queues.QueuedRecord) -> int:
+    """Returns how often the record has failed and was retried in place."""
+    return item.partition.attempts.get(item.record.offset, 0)
 
 
 def _classify_decode_error(error: Exception) -> Exception:

@@ -17,7 +17,6 @@ import itertools
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -35,13 +34,6 @@ class QueuedRecord(msgspec.Struct, frozen=True, gc=False):
 
     record: Record
     partition: Partition
-
-
-class Chunk(NamedTuple):
-    """A batch to retry: the next `size` records of a queue, and the number of their attempt."""
-
-    size: int
-    attempt: int
 
 
 class QueueState(enum.Enum):
@@ -67,8 +59,8 @@ class RecordQueue:
         self.items: deque[QueuedRecord] = deque()
         self.bytes = 0
         """Size of its records; counted for batches only."""
-        self.chunks: deque[Chunk] = deque()
-        """The batches to retry, which are at the front of the queue."""
+        self.chunks: deque[int] = deque()
+        """The sizes of the batches to retry, which are at the front of the queue."""
         self.state = QueueState.IDLE
 
     @property
@@ -162,7 +154,6 @@ class QueueSet:
             # This batch gets its own queue; the shared queue keeps collecting for the other slots.
             batch_queue = RecordQueue()
             batch_queue.items.extend(self.take(queue, self._batch.size))
-            batch_queue.chunks.append(Chunk(len(batch_queue.items), attempt=1))
             batch_queue.state = QueueState.RUNNING
             self._wake(queue)
             return batch_queue
