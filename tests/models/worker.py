@@ -24,7 +24,8 @@ from sixfold.state import timers
 from sixfold.testing import LIMITS, Faults, Harness, faults
 from sixfold.worker.settings import WorkerSettings
 
-TIMEOUT_S = 10.0
+TIMEOUT_S = 3.0
+"""Of a handler on virtual time. Longer than the delays of a whole batch."""
 SOON = datetime.timedelta(seconds=0.3)
 """Delay of the timers that fire during a run."""
 LATER = datetime.timedelta(days=1)
@@ -232,7 +233,7 @@ class Run:
             concurrency=program.concurrency,
             retry=program.retry,
             batch=program.batch,
-            timeout_s=TIMEOUT_S,
+            timeout_s=TIMEOUT_S if bus == EMBEDDED else 60,
         )(self._handle if program.batch is None else self._handle_batch)
 
     async def _handle(self, event: Any, ctx: Context) -> None:
@@ -286,7 +287,7 @@ class Run:
             allow_dead_letters=True,
         ) as harness:
             await self._publish(harness)
-            within_s = 2_000 if self._bus == EMBEDDED else 120
+            within_s = 600 if self._bus == EMBEDDED else 120
             await harness.until_idle(within_s)
             await harness.clock.sleep(SOON.total_seconds())
             await harness.until_idle(within_s)

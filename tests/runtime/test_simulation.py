@@ -22,6 +22,13 @@ def test_waiting_takes_no_real_time_and_a_deadlock_is_reported() -> None:
     with pytest.raises(simulation.DeadlockError):
         simulation.run(asyncio.Event().wait())
 
+    async def poll_for_ever() -> None:
+        while True:  # noqa: ASYNC110 (it must not end)
+            await asyncio.sleep(1)
+
+    with pytest.raises(simulation.DeadlockError, match="within 100 turns"):
+        simulation.run(poll_for_ever(), turns_max=100)
+
 
 @function(on=Order, emits=Bill, retry=Retry(mode="topic", backoff_s=5))
 async def bill(order: Order, ctx: Context) -> None:

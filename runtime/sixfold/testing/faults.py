@@ -24,6 +24,7 @@ from typing import Any, Self, cast
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, BusUnavailableError, Consumer, NewRecord, Position, Record, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.functions import AnyFunction
@@ -36,7 +37,8 @@ TURNS_MAX = 50
 EXTRA_WORKER_S = 0.05
 """A second worker leaves the group after it handled a record, or after this time on the event loop's clock."""
 JOIN_TIMEOUT_S = 5.0
-POLL_INTERVAL_S = 0.002
+POLL_INTERVALS_S = (0.002, 0.2)
+"""First and longest wait between two checks of a second worker."""
 
 KINDS = (
     "duplicate",
@@ -297,7 +299,8 @@ class _FaultyConsumer:
 
 
 async def _wait_until(check: Callable[[], bool], within_s: float) -> None:
+    backoff = Backoff(*POLL_INTERVALS_S)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
             while not check():  # noqa: ASYNC110 (a worker does not signal that it was assigned partitions)
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(backoff.next_delay_s())

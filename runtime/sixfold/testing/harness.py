@@ -382,7 +382,8 @@ class Harness:
             remaining_s = deadline - asyncio.get_running_loop().time()
             try:
                 # Workers of other processes send no notification, so check regularly as well.
-                await asyncio.wait_for(self._changed.wait(), min(remaining_s, POLL_INTERVAL_S))
+                async with asyncio.timeout(min(remaining_s, POLL_INTERVAL_S)):
+                    await self._changed.wait()
             except TimeoutError:
                 if remaining_s > POLL_INTERVAL_S:
                     continue
@@ -481,7 +482,7 @@ class Harness:
 
     async def _is_idle(self) -> bool:
         before = self._changes
-        if self.chaos.is_rebalancing:
+        if self._has_work():
             return False
         for run in self._runners:
             lag = await self.bus.lag(run.function.name, run.worker.topics if run.worker else run.function.sources)
@@ -489,11 +490,15 @@ class Harness:
                 return False
             if self._has_faults and run.worker.count_backlog().keys() != lag.keys():
                 return False  # after a crash or a rebalance; the missing partitions may have retries
+        return not self._has_work() and before == self._changes
+
+    def _has_work(self) -> bool:
+        """Whether a worker starts, works or waits for a retry."""
         for run in self._runners:
             activity = None if run.worker is None else run.worker.get_activity()
             if activity is None or activity.busy or activity.due_s or activity.is_behind_clock:
-                return False
-        return not self.chaos.is_rebalancing and before == self._changes
+                return True
+        return self.chaos.is_rebalancing
 
     async def _describe(self) -> str:
         states = []

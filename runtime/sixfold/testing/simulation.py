@@ -41,18 +41,26 @@ DELAY_SHARE = 0.25
 
 
 class DeadlockError(errors.SixfoldError, AssertionError):
-    """All tasks of a simulation wait, and no timer is set."""
+    """All tasks of a simulation wait and no timer is set, or the simulation exceeds its limit of turns."""
 
 
 class _VirtualTimeSelector(selectors.DefaultSelector):
     """Polls the sockets, and advances the virtual time instead of waiting."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, turns_max: int) -> None:
         super().__init__()
         self.time_s = 0.0
         self._rng = rng
+        self._turns_max = turns_max
+        self._turns = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._turns += 1
+        if self._turns % self._turns_max == 0:  # the loop must run again, to cancel the tasks
+            raise DeadlockError(
+                f"expected an end within {self._turns_max:,} turns of the loop, but it still runs after "
+                f"{self.time_s:,.0f} virtual seconds; look for a wait that nothing ends, or raise turns_max"
+            )
         self.time_s += self._rng.uniform(*TURN_S)
         ready = super().select(0)
         if ready:
@@ -69,8 +77,9 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
 class SimulatedLoop(asyncio.SelectorEventLoop):
     """An event loop whose time is virtual and starts at 0."""
 
-    def __init__(self, seed: int) -> None:
-        self._virtual_time = _VirtualTimeSelector(random.Random(f"{seed}/loop"))  # noqa: S311 (it must be repeatable)
+    def __init__(self, seed: int, turns_max: int) -> None:
+        rng = random.Random(f"{seed}/loop")  # noqa: S311 (it must be repeatable)
+        self._virtual_time = _VirtualTimeSelector(rng, turns_max)
         self._ids = random.Random(f"{seed}/ids")  # noqa: S311
         super().__init__(self._virtual_time)
 
@@ -129,7 +138,10 @@ def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:
     return EmbeddedBus(data_dir / "bus", clock=clock, settings=settings)
 
 
-def run(coroutine: Coroutine[Any, Any, T], *, seed: int = 0) -> T:
-    """Runs `coroutine` on virtual time, and returns its result. Raises DeadlockError if it can never finish."""
-    with asyncio.Runner(loop_factory=lambda: SimulatedLoop(seed)) as runner:
+def run(coroutine: Coroutine[Any, Any, T], *, seed: int = 0, turns_max: int = 1_000_000) -> T:
+    """Runs `coroutine` on virtual time, and returns its result.
+
+    Raises DeadlockError if it can never finish, or needs `turns_max` turns of the loop. The default takes about a minute.
+    """
+    with asyncio.Runner(loop_factory=lambda: SimulatedLoop(seed, turns_max)) as runner:
         return runner.run(coroutine)

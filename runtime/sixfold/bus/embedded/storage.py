@@ -152,10 +152,10 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
             f"{path} has format {version}, expected {_SCHEMA_VERSION}; use the version of sixfold that wrote it"
         )
     connection.pragma("fullfsync", True)  # only macOS has it, and needs it: see `platform.sync_file`
+    connection.pragma("synchronous", settings.synchronous)
     mode = connection.pragma("journal_mode", "WAL")
     if mode != "wal":
         raise BusError(f"{path}: expected journal mode wal, got {mode}; the file system may not support it")
-    connection.pragma("synchronous", settings.synchronous)
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("cache_size", -32 * 1024)
     if is_empty:

@@ -1,0 +1,27 @@
+"""A share of the seeds of the worker's model. `make simulate-worker` runs more."""
+
+from __future__ import annotations
+
+import pytest
+from tests.models import runner
+
+LOST_CANCELLATION = 235
+"""The fetch loop is cancelled in the turn in which a handler makes room for more records."""
+
+
+@pytest.mark.parametrize("seed", [*range(80), LOST_CANCELLATION])
+def test_a_worker_gives_the_results_of_a_sequential_loop(seed: int) -> None:
+    runner.simulate("worker", seed)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_seed_gives_the_same_history_twice(seed: int) -> None:
+    assert runner.simulate("worker", seed) == runner.simulate("worker", seed)
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+async def test_a_worker_on_kafka_gives_the_results_of_a_sequential_loop(kafka_bootstrap: str) -> None:
+    failures = await runner.run_on_kafka("worker", range(20), kafka_bootstrap)
+    if failures:
+        raise ExceptionGroup(f"the seeds {sorted(failures)} failed", list(failures.values()))
