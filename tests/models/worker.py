@@ -104,6 +104,8 @@ def draw_program(seed: int, rng: random.Random) -> Program:
             uncommitted_records_max=rng.choice([2, 5_000]),
             commit_bytes_max=rng.choice([500, LIMITS.commit_bytes_max]),
             linger_s=rng.choice([0.001, 0.05]),
+            drain_s=rng.choice([0.1, LIMITS.drain_s]),  # the short times cancel slow handlers
+            revoke_s=rng.choice([0.1, LIMITS.revoke_s]),
         ),
     )
     return dataclasses.replace(program, steps=draw_steps(program, rng))
@@ -277,11 +279,14 @@ class Run:
         program = self.program
         topics = [TopicSpec(name=name, partitions=program.partitions) for name in self._function.topics]
         topics += [TopicSpec(name=cls.__event__.topic, partitions=1) for cls in self._function.emits]
+        settings = program.settings
+        if self._bus != EMBEDDED:  # Kafka would remove a member that needs longer to join
+            settings = dataclasses.replace(settings, revoke_s=LIMITS.revoke_s)
         async with Harness(
             self._function,
             bus=self._bus,
             topics=topics,
-            limits=program.settings,
+            limits=settings,
             seed=program.faults.seed,
             faults=program.faults,
             allow_dead_letters=True,
