@@ -125,6 +125,16 @@ class StoredRows:
         return [(key, value) for key, value in rows if start <= key and (end is None or key < end)][:limit]
 
 
+class _RunningClock(SystemClock):
+    """Runs in real time from `start_s`. The log of a harness rejects the machine's date, which lies in its future."""
+
+    def __init__(self, start_s: float) -> None:
+        self._offset_s = start_s - self.monotonic()
+
+    def now(self) -> float:
+        return self.monotonic() + self._offset_s
+
+
 @contextlib.asynccontextmanager
 async def run_second_worker(
     harness: Harness, tested_function: AnyFunction, bus: Any = None, clock: Clock | None = None, **options: Any
@@ -135,7 +145,7 @@ async def run_second_worker(
         name="beside",
         data_dir=harness.data_dir,
         registry=harness.process.registry,
-        clock=clock or SystemClock(),
+        clock=clock or _RunningClock(harness.clock.now()),
         bus=cast("Bus", bus or harness.bus),
     )
     run = runner.FunctionRunner(tested_function, process, **{"settings": LIMITS, **options})

@@ -81,7 +81,15 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
         rng = random.Random(f"{seed}/loop")  # noqa: S311 (it must be repeatable)
         self._virtual_time = _VirtualTimeSelector(rng, turns_max)
         self._ids = random.Random(f"{seed}/ids")  # noqa: S311
+        self.callback_errors: list[Exception] = []
+        """Exceptions of callbacks, which other event loops only log."""
         super().__init__(self._virtual_time)
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        if "handle" in context and isinstance(context.get("exception"), Exception):
+            self.callback_errors.append(context["exception"])
+        else:
+            super().default_exception_handler(context)
 
     def time(self) -> float:
         return self._virtual_time.time_s
@@ -142,6 +150,11 @@ def run(coroutine: Coroutine[Any, Any, T], *, seed: int = 0, turns_max: int = 1_
     """Runs `coroutine` on virtual time, and returns its result.
 
     Raises DeadlockError if it can never finish, or needs `turns_max` turns of the loop. The default takes about a minute.
+    Also raises the first exception of a callback.
     """
-    with asyncio.Runner(loop_factory=lambda: SimulatedLoop(seed, turns_max)) as runner:
-        return runner.run(coroutine)
+    loop = SimulatedLoop(seed, turns_max)
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        result = runner.run(coroutine)
+    if loop.callback_errors:
+        raise loop.callback_errors[0]
+    return result

@@ -571,9 +571,15 @@ class Partition:
             self.abandon_gap()
         if record.offset <= self.highest:
             return True
+        self.leave_out(record)
+        return False
+
+    def leave_out(self, record: Record) -> None:
+        """Leaves `record` to the partition's next owner. This worker then starts no record that must follow it."""
+        if record.offset <= self.highest:
+            self.abandon_gap()
         if self.is_merged and record.key is not None:
             self.state.skipped_keys.add(record.key)
-        return False
 
     def abandon_gap(self) -> None:
         """Lets the worker give up this partition, even if an unfinished record comes before a finished one.

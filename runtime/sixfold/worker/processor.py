@@ -284,7 +284,8 @@ class Processor(abc.ABC):
     ) -> retry.RetryAt | None:
         record, partition = item.record, item.partition
         if isinstance(decision, retry.Drop):
-            return None  # the partition is being released or was revoked
+            partition.leave_out(record)  # the partition is being released or was revoked
+            return None
         self._counters.failures += 1
         if isinstance(decision, retry.StopFunction):
             self._counters.halted = decision.reason

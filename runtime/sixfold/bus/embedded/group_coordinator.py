@@ -213,8 +213,8 @@ class Group:
 
         `revoke` is the earlier request to release them, whose deadline has passed.
         """
-        expired = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
-        self.release(revoke.member, expired)
+        revoking = [partition for partition in revoke.partitions if self._revoking.get(partition) == revoke.serial]
+        expired = self.release(revoke.member, revoking)  # a group that was empty meanwhile uses its serials again
         return [RebalanceAction(ActionKind.LOSE, revoke.member, tuple(expired))] if expired else []
 
     def rebalance(
