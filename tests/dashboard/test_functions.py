@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import operator
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -14,11 +16,14 @@ from tests.support import buses, naming
 from tests.support.records import create_topic
 from tests.support.waiting import eventually
 
-from sixfold import Context, PermanentError
+from sixfold import Context, Event, PermanentError, Publisher, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels
 from sixfold.functions import AnyFunction, Function
 from sixfold.process import Process
+from sixfold.topology import Topology
+from sixfold.worker import runner
+from sixfold.worker.event_time import coordinator
 from sixfold_events.type_registry import TypeRegistry
 
 
@@ -65,6 +70,49 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
         discard = {"action": find_actions(await wait_for_page(page, "#1"))["Discard all"]}
         (await send(system, "POST", f"pages/{page}", operator, discard)).raise_for_status()
         await wait_for_page(page, "'rows': []")
+
+
+class Sold(Event, topic="dashboard.sold", key="shop"):
+    shop: str
+
+
+class Booked(Event, topic="dashboard.booked", key="shop"):
+    shop: str
+
+
+@function(on=Sold, emits=Booked)
+async def book(sold: Sold, ctx: Context) -> None:
+    ctx.emit(Booked(shop=sold.shop))
+
+
+DAYS = Tumbling(name="days", size_s=86400, initial=0, add=operator.add)
+
+
+@function(on=Booked, windows=DAYS, delay_s=0.05)
+async def total(booked: Booked, ctx: Context) -> None:
+    await ctx.window(DAYS).add(booked.shop, 0, 4711)
+
+
+@pytest.mark.slow
+async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(coordinator, "WAITING_REPORT_S", 0.1)
+    location = buses.BusLocation("embedded:", tmp_path)
+    async with running_system(location) as system, buses.open_bus(location) as bus:
+        await runner.create_topics(bus, [book, total])
+        registry, topology = TypeRegistry([Sold, Booked]), Topology([book, total])
+        own = Process(name="total", data_dir=tmp_path, registry=registry, bus=bus, topology=topology)
+        publisher, token = Publisher(bus, source="/test"), sign_token(system)
+
+        async def shows(page: str, text: str) -> bool:
+            return text in str(await fetch_page(system, page, token))
+
+        async with run_workers(own, [total]):
+            await publisher.publish(Booked(shop="north"))
+            await eventually(lambda: shows("functions?name=total&tab=state&prefix=no", "4711"), "it is open", 60)
+            await publisher.publish(Sold(shop="north"), Booked(shop="north"))
+            cause = "for function book, which has committed dashboard.sold:"
+            await eventually(lambda: shows("overview", cause), "the overview names the cause", 60)
+            assert await shows("functions?name=total", f"stands still. It waits {cause}")
 
 
 async def test_an_old_snapshot_expires_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
