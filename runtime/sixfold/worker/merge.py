@@ -6,8 +6,9 @@ order of the function's topics. The records of one partition always keep their o
 
 If a partition has no fetched record, an earlier record may still be on its way. The merger then asks the bus for that
 partition's high watermark, and waits until the consumer has reached it. Only a request that was sent after the waiting
-record had been fetched counts. The end offsets in fetch responses (KIP-695) are not enough, because the responses of
-different brokers have different ages.
+record was known to exist counts: after it was fetched, or after a response showed it below a high watermark. So live
+records need one request for each fetch, and a backlog needs only a few. The end offsets in fetch responses (KIP-695) are
+not enough, because the responses of different brokers have different ages.
 
 The merger never waits for a time or for a record that does not exist yet. So a timestamp in the future delays its
 partition only while the other topics have records.
@@ -58,7 +59,7 @@ class _HeldRecord(msgspec.Struct, frozen=True, order=True, gc=False):
     rank: int
     """The index of its topic among the function's topics."""
     request_number: int
-    """The number of the first request for high watermarks that is sent after the record was fetched."""
+    """The number of the first request for high watermarks that is sent after the record was known to exist."""
     record: Record
 
 
@@ -80,7 +81,7 @@ class _Input:
 
     def set_target(self, target: _HighWatermark) -> None:
         """Notes a new high watermark. An earlier one stays, so that a busy writer cannot prolong the wait."""
-        if self.target is None or target.offset <= self.target.offset:
+        if self.target is None or target.offset < self.target.offset:
             self.target = target
 
     def check_target(self) -> None:
@@ -109,6 +110,20 @@ class _InputGroup:
             for partition in self._state.partitions
             if partition.tp.topic in self._ranks
         }
+
+    def add(self, rank: int, records: Sequence[Record], next_request_number: int, submit: Submit) -> None:
+        """Holds the fetched `records` of the topic with `rank`, or submits them if no other record can precede them."""
+        source = self.inputs[rank]
+        number = next_request_number
+        if source.target is not None and records[-1].offset < source.target.offset:
+            number = source.target.request_number + 1
+        others = [other for other in self.inputs.values() if other is not source]
+        if not self.has_records and all(other.reached_request >= number for other in others):
+            submit(source.partition, records)
+            return
+        source.buffer += [
+            _HeldRecord(get_time_us(record.headers, record.timestamp_ms), rank, number, record) for record in records
+        ]
 
     @property
     def has_records(self) -> bool:
@@ -179,8 +194,8 @@ class Merger:
         self._submit = submit
         self._fetcher = fetcher
         self._groups: dict[PartitionState, _InputGroup] = {}
-        """The partition numbers that have held records."""
         self._next_request_number = 1
+        self._started_waiting = asyncio.Event()
         self._needs_request = asyncio.Event()
 
     def add(self, partition: Partition, records: Sequence[Record]) -> None:
@@ -190,24 +205,21 @@ class Merger:
             if records:
                 self._submit(partition, records)
             return
-        state = partition.state
-        if state not in self._groups:
-            if not records:
-                return
-            self._groups[state] = _InputGroup(state, self._ranks)
         partition.is_merged = True
-        group = self._groups[state]
+        if partition.state not in self._groups:
+            self._groups = {state: group for state, group in self._groups.items() if state.owned}
+            self._groups[partition.state] = _InputGroup(partition.state, self._ranks)
+        group = self._groups[partition.state]
         group.update_inputs()
-        number = self._next_request_number
-        group.inputs[rank].buffer += [
-            _HeldRecord(get_time_us(record.headers, record.timestamp_ms), rank, number, record) for record in records
-        ]
-        self._release(state, group)
+        if records:
+            group.add(rank, records, self._next_request_number, self._submit)
+        self._release(group)
 
     @property
     def is_waiting(self) -> bool:
         """Whether records are held for a reason that a restart cannot remove: an open transaction, or a bus error."""
-        return bool(self._groups) and (self._is_bus_unavailable or self._fetcher.has_open_transaction)
+        has_reason = self._is_bus_unavailable or self._fetcher.has_open_transaction
+        return has_reason and bool(self._list_waiting_groups())
 
     @property
     def is_busy(self) -> bool:
@@ -216,6 +228,7 @@ class Merger:
             source.target is None or not source.partition.paused
             for group in self._groups.values()
             for source in group.awaited
+            if source.partition.accepting
         )
 
     async def run(self, topic_specs: Mapping[str, TopicSpec]) -> None:
@@ -240,9 +253,9 @@ class Merger:
                     )
             self._is_bus_unavailable = failures > 0
             self._needs_request.clear()
-            for state, group in list(self._groups.items()):
+            for group in self._list_waiting_groups():
                 group.update_inputs()
-                self._release(state, group)
+                self._release(group)
             self._fetcher.notify_progress()
             if failures:
                 await self._clock.sleep(self._settings.compute_bus_delay_s(failures))
@@ -258,26 +271,33 @@ class Merger:
             )
 
     async def _wait_until_request_is_due(self) -> None:
+        if not self._list_waiting_groups():
+            self._started_waiting.clear()
+            await self._started_waiting.wait()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RECHECK_INTERVAL_S if self._groups else None):
+            async with asyncio.timeout(RECHECK_INTERVAL_S):
                 await self._needs_request.wait()
 
     async def _request_high_watermarks(self) -> None:
         """Reads the high watermarks of all partitions whose number has held records, in one call."""
         number = self._next_request_number
         self._next_request_number += 1
-        for group in self._groups.values():
+        inputs: list[_Input] = []
+        for group in self._list_waiting_groups():
             group.update_inputs()
-        inputs = [source for group in self._groups.values() for source in group.inputs.values()]
+            inputs += group.inputs.values()
         if not inputs:
             return
         offsets = await self._bus.written_offsets([source.partition.tp for source in inputs])
         for source in inputs:
             source.set_target(_HighWatermark(offsets[source.partition.tp].end, number))
 
-    def _release(self, state: PartitionState, group: _InputGroup) -> None:
+    def _release(self, group: _InputGroup) -> None:
         group.release(self._submit)
-        if not group.has_records:
-            del self._groups[state]
-        elif any(source.target is None for source in group.awaited):
+        if group.awaited:
+            self._started_waiting.set()
+        if any(source.target is None for source in group.awaited):
             self._needs_request.set()
+
+    def _list_waiting_groups(self) -> list[_InputGroup]:
+        return [group for group in self._groups.values() if group.awaited or group.has_records]
