@@ -85,7 +85,6 @@ def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(six
 
     sixfold.rewrite(SHOP)
     publish_sales(sixfold, app, "ada", "ada")
-    sixfold.run_ok(*app, "publish", "booked", "--data", '{"shop": "ada", "cents": 1}')  # it must come after the sales
     sixfold.spawn(*app, "run", "--detach", "total").check_returncode()
     try:
         eventually(lambda: read_status() == {"total": "waiting"}, "its time stands still")
@@ -95,6 +94,6 @@ def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(six
             assert "waiting" in sixfold.run_ok(*command)
         with running(sixfold, *app, "run", "book", ready="assigned"):
             eventually(lambda: read_status()["total"] == "ok", "its time advances")
-            eventually(lambda: "301" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added")
+            eventually(lambda: "300" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added")
     finally:
         sixfold.spawn("down")

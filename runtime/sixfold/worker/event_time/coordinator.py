@@ -28,7 +28,9 @@ from sixfold.worker.settings import WorkerSettings
 IDLE_AFTER_S = 5.0
 """A function that has handled nothing for this long makes its rounds `IDLE_ROUND_FACTOR` times less often."""
 IDLE_ROUND_FACTOR = 5
-SLEEP_S_MAX = 10.0
+IDLE_CHECK_S = 4.0
+"""A function that needs no round checks its upstream functions at its first wake-up after this time."""
+SLEEP_S_MAX = 5.0
 """Longest sleep without reading the clock, which may be set."""
 WAITING_REPORT_S = 5.0
 """Time counts as standing still after a round has waited this long. The log repeats it whenever the wait has doubled."""
@@ -75,7 +77,7 @@ class TimeCoordinator:
         self._log = structlog.get_logger().bind(function=function.name)
         self._active_s = bus_clock.monotonic()
         """When records were last released."""
-        self._round_started_s = 0.0
+        self._round_started_s = bus_clock.monotonic()
         self._log_after_s = WAITING_REPORT_S
         self._straggler_logged_s = -STRAGGLER_LOG_INTERVAL_S
 
@@ -179,7 +181,12 @@ class TimeCoordinator:
             self._work_changed.clear()
             needed_ms, mark_ms = self._find_needed_mark_ms(), self._read_mark_ms()
             if needed_ms is None or needed_ms > mark_ms:
-                await self._sleep(SLEEP_S_MAX if needed_ms is None else (needed_ms - mark_ms) / 1000)
+                if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S:
+                    await self._sleep(SLEEP_S_MAX if needed_ms is None else (needed_ms - mark_ms) / 1000)
+                    continue
+                # Nothing waits here, but the events may wait in an upstream function, and that must be reported.
+                with contextlib.suppress(BusUnavailableError):
+                    await self._wait_for_upstream(mark_ms)
                 continue
             with contextlib.suppress(BusUnavailableError):  # the fetcher logs it
                 await self._run_round(mark_ms)
@@ -201,13 +208,16 @@ class TimeCoordinator:
         finally:
             alarm.cancel()
 
-    async def _run_round(self, mark_ms: int) -> None:
-        """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
+    async def _wait_for_upstream(self, mark_ms: int) -> None:
         self._round_started_s = self._bus_clock.monotonic()
         await self._upstream.wait_for(mark_ms)
         if self._counters.waiting_for:
             self._log.info("time advances again", action="time.resumed")
         self._counters.waiting_for, self._log_after_s = "", WAITING_REPORT_S
+
+    async def _run_round(self, mark_ms: int) -> None:
+        """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
+        await self._wait_for_upstream(mark_ms)
         sequencers = [sequencer for sequencer in self._sequencers.values() if sequencer.round is None]
         partitions = [partition.tp for sequencer in sequencers for partition in sequencer.partitions.values()]
         ends = await rounds.fetch_ends(self._bus, partitions)
