@@ -16,7 +16,7 @@ from typing import Any
 from sixfold.testing import simulation
 
 EMBEDDED = "embedded:"
-CONCURRENCY = 10
+CONCURRENCY = 20
 """Seeds that run at the same time on Kafka, where a seed mostly waits for rebalances."""
 
 Check = Callable[[int, str], Coroutine[Any, Any, object]]

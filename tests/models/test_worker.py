@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
+FAILED_ONCE = (347, 510)
+"""Seeds that found a fault: a batch that a rebalance interrupts. They lose their meaning if the generator changes."""
 
-@pytest.mark.parametrize("seed", range(80))
+
+@pytest.mark.parametrize("seed", [*range(80), *FAILED_ONCE])
 def test_a_worker_gives_the_results_of_a_sequential_loop(seed: int) -> None:
     runner.simulate("worker", seed)
 

@@ -111,6 +111,15 @@ def draw_program(seed: int, rng: random.Random) -> Program:
     return dataclasses.replace(program, steps=draw_steps(program, rng))
 
 
+def fit_to_kafka(program: Program) -> Program:
+    """Allows for real time: a member needs time to join, and each rebalance takes seconds."""
+    return dataclasses.replace(
+        program,
+        settings=dataclasses.replace(program.settings, revoke_s=LIMITS.revoke_s),
+        faults=dataclasses.replace(program.faults, rebalance=program.faults.rebalance / 3),
+    )
+
+
 def draw_steps(program: Program, rng: random.Random) -> list[Step]:
     attempts_max = program.retry.attempts_max
     keys = "abcdef"[: rng.randint(1, 6)]
@@ -279,14 +288,11 @@ class Run:
         program = self.program
         topics = [TopicSpec(name=name, partitions=program.partitions) for name in self._function.topics]
         topics += [TopicSpec(name=cls.__event__.topic, partitions=1) for cls in self._function.emits]
-        settings = program.settings
-        if self._bus != EMBEDDED:  # Kafka would remove a member that needs longer to join
-            settings = dataclasses.replace(settings, revoke_s=LIMITS.revoke_s)
         async with Harness(
             self._function,
             bus=self._bus,
             topics=topics,
-            limits=settings,
+            limits=program.settings,
             seed=program.faults.seed,
             faults=program.faults,
             allow_dead_letters=True,
@@ -398,6 +404,8 @@ def check_event_ids(program: Program, outputs: Sequence[Output], records: Sequen
 async def check(seed: int, bus: str) -> object:
     rng = random.Random(seed)
     program = draw_program(seed, rng)
+    if bus != EMBEDDED:
+        program = fit_to_kafka(program)
     run = Run(program, bus, rng)
     try:
         results = await run.execute()

@@ -109,6 +109,9 @@ class BatchProcessor(Processor):
             failed_attempts = _count_failed_attempts(item) if partition.attempts else 0
             is_leaving = is_stopped or not partition.accepting
             if is_leaving and not partition.fills_gap(record, failed_attempts + 1):
+                if self._function.ordering == "partition":  # records of other topics must not overtake it
+                    for sibling in partition.state.partitions:
+                        sibling.abandon_gap()
                 self._on_partition_idle()
                 continue
             if record.offset > partition.highest:
@@ -372,7 +375,11 @@ class BatchProcessor(Processor):
             half = len(items) // 2
             self._retry_later(queue, items, [half, len(items) - half], decision.at_s)
             return
-        if self._function.uses_retry_topic and not isinstance(decision, retry.Drop | retry.StopFunction):
+        if isinstance(decision, retry.Drop):
+            # The batch may have records of partitions that stay with this worker. The others are skipped then.
+            self._retry_later(queue, items, [len(items)], now_s)
+            return
+        if self._function.uses_retry_topic and not isinstance(decision, retry.StopFunction):
             for item, own_attempt in zip(items, attempts, strict=True):
                 self._handle_failure(item, own_attempt, error, now_s)
             return
@@ -382,8 +389,7 @@ class BatchProcessor(Processor):
                 self._send_to_dead_letters(item, own_attempt, error, decision.reason)
             return
         retry_decision = self._apply_decision(decision, items[attempts.index(attempt)], attempt, error, now_s)
-        if retry_decision is None:
-            return
+        assert retry_decision is not None
         retries = []
         for item, own_attempt in zip(items, attempts, strict=True):
             if own_attempt >= self._function.retry.attempts_max:
