@@ -112,4 +112,4 @@ class ExpiryService:
 
 def _is_accepting(state: PartitionState) -> bool:
     """Whether the worker owns the partitions of `state`, and is not handing them over."""
-    return all(partition.accepting and partition.owned for partition in state.partitions)
+    return state.owned and all(partition.accepting and partition.owned for partition in state.partitions)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 
 from sixfold import clock as clocks
-from sixfold import key_by
+from sixfold import errors, key_by
+from sixfold.bus.base import BusError
 from sixfold.effects import Effects
 from sixfold.schema_registry import resolver
 from sixfold.telemetry.skipped_records import SkipReason
@@ -28,8 +30,18 @@ class KeyByProcessor(RecordProcessor):
         if isinstance(event, SkipReason):
             self._count_skipped(event, record)
             return NO_RESULTS
+        partitions = await self._count_partitions(target.by_key_topic)
         slot.started_s = now_s
-        partitions = self._outputs.get_partition_count(target.by_key_topic)
         now_ms = clocks.now_ms(self._process.clock)
         effects.copies = key_by.copy_record(target, record, event, partitions=partitions, now_ms=now_ms)
         return await self._encode_results(effects)
+
+    async def _count_partitions(self, topic: str) -> int:
+        """Returns the number of partitions of `topic`. Raises TemporaryError while the topic is missing."""
+        if not self._outputs.get_partition_count(topic):
+            with contextlib.suppress(BusError):
+                self._outputs.update_topics(await self._process.require_bus().topics())
+        partitions = self._outputs.get_partition_count(topic)
+        if not partitions:
+            raise errors.TemporaryError(f"the topic {topic} does not exist; create it, or restart the process")
+        return partitions

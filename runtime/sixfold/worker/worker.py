@@ -185,6 +185,7 @@ class Worker:
         self._is_assigning = False
         self._opened = False
         self._assignments = 0
+        self._restart_requested = asyncio.Event()
         self.topics = tuple(function.sources if topics is None else topics)
         self._consumer = bus.subscribe(
             function.name,
@@ -270,7 +271,7 @@ class Worker:
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs until `stopping` is set. Then finishes running handlers, commits and leaves the group.
 
-        Also returns when the topics that match the function's patterns have changed; then start a new worker. Raises
+        Also returns when the topics that the function can read have changed; then start a new worker. Raises
         DeclarationError if the function's code contradicts its declaration, and errors of the bus that a retry cannot
         fix. Nothing is lost then: the next worker continues after the committed offsets.
         """
@@ -293,7 +294,8 @@ class Worker:
                 if self.function.tables:
                     tasks.append(asyncio.create_task(self._expiry_service.run(), name=f"{self.function.name} expiry"))
                 stop_tasks: list[asyncio.Task[Any]] = [
-                    asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop")
+                    asyncio.create_task(stopping.wait(), name=f"{self.function.name} stop"),
+                    asyncio.create_task(self._restart_requested.wait(), name=f"{self.function.name} restart"),
                 ]
                 if self.function.topic_patterns or not self.function.uses_retry_topic:
                     stop_tasks.append(
@@ -406,8 +408,9 @@ class Worker:
             )
             self._fetcher.partitions[tp] = partition
             assigned.append(partition)
-            if self.function.start.at == "latest" and not metadata:
-                # Otherwise reading would start at the end again, and skip records that arrived meanwhile.
+            # With "latest", reading would otherwise start at the end again, and skip records that arrived meanwhile.
+            # A time-ordered function waits for the committed offset, which can be missing or lie before `base`.
+            if (self.function.start.at == "latest" and not metadata) or isinstance(partition, OriginPartition):
                 partition.offset_advanced = True
                 self._committer.add(partition, 0, records=0)
             if self._journal is not None:
@@ -498,20 +501,33 @@ class Worker:
 
         The bus calls this method during a rebalance, before it gives the partitions to another member of the group.
         """
-        revoked = [self._fetcher.partitions[tp] for tp in partitions if tp in self._fetcher.partitions]
+        revoked = [self._fetcher.partitions[tp] for tp in self._extend_revocation(partitions)]
         await self._drain(revoked, self._settings.revoke_s * REVOKE_SHARE)
         await self.on_lost(partitions)
+
+    def _extend_revocation(self, partitions: Sequence[TopicPartition]) -> list[TopicPartition]:
+        """Returns the worker's partitions that it must release if it loses `partitions`.
+
+        Time order has one buffer and one frontier for each partition number. If the worker loses only a part of a
+        number, for example with a deleted topic, it releases the rest too. A new worker then reads the rest again.
+        """
+        if self._time is None:
+            return [tp for tp in partitions if tp in self._fetcher.partitions]
+        numbers = {tp.partition for tp in partitions if tp in self._fetcher.partitions}
+        released = [tp for tp in self._fetcher.partitions if tp.partition in numbers]
+        if not set(released).issubset(partitions):
+            self._restart_requested.set()
+        return released
 
     async def on_lost(self, partitions: Sequence[TopicPartition]) -> None:
         """Drops all state of these partitions, because another member of the group handles them now."""
         self._assignments += 1
-        for tp in partitions:
-            partition = self._fetcher.partitions.pop(tp, None)
-            if partition is not None:
-                self._dispatcher.remove_partition(partition)
-                if self._time is not None:
-                    self._time.remove_partition(partition)
-                partition.state.partitions.remove(partition)
+        for tp in self._extend_revocation(partitions):
+            partition = self._fetcher.partitions.pop(tp)
+            self._dispatcher.remove_partition(partition)
+            if self._time is not None:
+                self._time.remove_partition(partition)
+            partition.state.partitions.remove(partition)
         self._log.info("partitions released", action="gone", partitions=_format_partitions(partitions))
 
     def _submit(self, partition: Partition, records: Sequence[Record]) -> None:

@@ -13,12 +13,14 @@ from collections.abc import Callable, Iterable, Mapping
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
 from sixfold.bus import offset_metadata
-from sixfold.bus.base import Bus, TopicPartition
+from sixfold.bus.base import Bus, TopicPartition, TopicSpec
 from sixfold.functions import AnyFunction
 from sixfold.topology import Topology
 
 FIRST_POLL_SHARE = 0.05
 """The first wait for an upstream function, as a share of the longest."""
+CHECKS_PER_REFRESH = 25
+"""Failed checks after which a round looks whether the records that it waits for still exist."""
 
 
 def compute_delay_s(function: AnyFunction, topology: Topology) -> float:
@@ -60,8 +62,7 @@ class UpstreamMonitor:
             return
         specs = await self._bus.topics()
         for function in self._upstream:
-            topics = [topic for topic in function.resolve_sources(specs) if topic in specs]
-            partitions = [TopicPartition(topic, n) for topic in topics for n in range(specs[topic].partitions)]
+            partitions = _list_inputs(function, specs)
             # The ends are read only now, because they must include the outputs of the functions before this one.
             ends = {} if function.ordering == "time" else await fetch_ends(self._bus, partitions)
             checks = 0
@@ -69,6 +70,14 @@ class UpstreamMonitor:
                 checks += 1
                 self._on_waiting(f"function {function.name}, {obstacle}")
                 await self._clock.sleep(self._backoff.compute_delay_s(checks))
+                if checks % CHECKS_PER_REFRESH == 0:
+                    current = set(_list_inputs(function, await self._bus.topics()))
+                    partitions = [partition for partition in partitions if partition in current]
+                    ends = await self._lower_ends({tp: end for tp, end in ends.items() if tp in current})
+
+    async def _lower_ends(self, ends: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Returns `ends` without the records that were deleted since they were read. Nobody will commit those."""
+        return {tp: min(end, ends[tp]) for tp, end in (await fetch_ends(self._bus, ends)).items()}
 
     async def _find_obstacle(
         self,
@@ -86,6 +95,11 @@ class UpstreamMonitor:
             if offset < end:
                 return f"which has committed {topic}:{number} up to offset {offset} of {end}"
         return ""
+
+
+def _list_inputs(function: AnyFunction, specs: Mapping[str, TopicSpec]) -> list[TopicPartition]:
+    topics = [topic for topic in function.resolve_sources(specs) if topic in specs]
+    return [TopicPartition(topic, n) for topic in topics for n in range(specs[topic].partitions)]
 
 
 def _describe_frontier(

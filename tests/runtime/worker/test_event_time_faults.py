@@ -1,0 +1,137 @@
+"""`ordering="time"` with start positions and deleted topics, which the generated test does not have."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+
+import pytest
+
+from sixfold import ALL, Context, function
+from sixfold.bus.base import State, TopicPartition, TopicSpec
+from sixfold.state.expiry import Expiry
+from sixfold.testing import Harness, simulation
+from sixfold.worker.settings import DEFAULT
+from sixfold.worker.worker import Worker
+from sixfold_events import Event
+
+
+class Reading(Event, topic="faults.reading", key="sensor"):
+    sensor: str
+
+
+class Checked(Event, topic="faults.checked", key="sensor"):
+    sensor: str
+
+
+class Alarm(Event, topic="faults.alarm", key="sensor"):
+    sensor: str
+
+
+class Logged(Event, topic="faults.logged", key="sensor"):
+    sensor: str
+
+
+@function(on=[Checked, Alarm], emits=Logged, ordering="time")
+async def log(event: Checked | Alarm, ctx: Context) -> None:
+    ctx.emit(Logged(sensor=event.sensor))
+
+
+async def _check(reading: Reading, ctx: Context) -> None:
+    ctx.emit(Checked(sensor=reading.sensor))
+
+
+def test_time_advances_if_an_upstream_function_starts_after_the_last_record_of_a_partition() -> None:
+    start = datetime.datetime.fromtimestamp(simulation.START_S + 10, datetime.UTC)
+    check = function(on=Reading, emits=Checked, name="check", start=start)(_check)
+
+    async def run() -> None:
+        async with Harness(check, log, limits=DEFAULT) as harness:
+            await harness.stop()
+            await harness.publish(Reading(sensor="old"))
+            await asyncio.sleep(20)
+            await harness.publish(Alarm(sensor="new"))
+            harness.start()
+            await asyncio.sleep(5)
+            assert await harness.emitted(Logged) == [Logged(sensor="new")]
+
+    simulation.run(run())
+
+
+def test_time_advances_if_the_awaited_records_are_deleted_with_their_topic() -> None:
+    @function(on=Reading, emits=Checked)
+    async def blocked(reading: Reading, ctx: Context) -> None:
+        await asyncio.sleep(10)
+        raise TimeoutError
+
+    async def run() -> None:
+        async with Harness(blocked, log, limits=DEFAULT, allow_dead_letters=True) as harness:
+            await harness.publish(Reading(sensor="a"), Alarm(sensor="b"))
+            await asyncio.sleep(3)
+            await harness.bus.delete_topic("faults.reading")
+            await harness.bus.create_topics([TopicSpec(name="faults.reading")])
+            await asyncio.sleep(20)
+            assert await harness.emitted(Logged) == [Logged(sensor="b")]
+
+    simulation.run(run())
+
+
+def test_waiting_records_survive_the_deletion_of_another_input_topic() -> None:
+    async def run() -> None:
+        async with Harness(log, limits=DEFAULT) as harness:
+            await harness.publish(Alarm(sensor="a"))
+            await asyncio.sleep(0.5)
+            await harness.bus.delete_topic("faults.checked")
+            await asyncio.sleep(5)
+            await harness.bus.create_topics([TopicSpec(name="faults.checked")])
+            await asyncio.sleep(5)
+            await harness.publish(Checked(sensor="b"))
+            await asyncio.sleep(20)
+            assert sorted(event.sensor for event in await harness.emitted(Logged)) == ["a", "b"]
+
+    simulation.run(run())
+
+
+def test_key_by_waits_while_its_topic_is_missing() -> None:
+    @function(on=Alarm, key_by={Alarm: ALL}, emits=Logged)
+    async def spread(alarm: Alarm, ctx: Context) -> None:
+        ctx.emit(Logged(sensor=alarm.sensor))
+
+    async def run() -> None:
+        async with Harness(spread, limits=DEFAULT) as harness:
+            await harness.stop()
+            await harness.bus.delete_topic(spread.by_key_topic)
+            await harness.publish(Alarm(sensor="a"))
+            harness.start()
+            await asyncio.sleep(5)
+            await harness.bus.create_topics([TopicSpec(name=spread.by_key_topic, partitions=2)])
+            await asyncio.sleep(30)
+            assert await harness.emitted(Logged) == [Logged(sensor="a")] * 2
+
+    simulation.run(run())
+
+
+def test_a_worker_survives_the_loss_of_a_partition_while_it_reads_expired_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    @function(on=Reading, tables="latest")
+    async def remember(reading: Reading, ctx: Context) -> None:
+        ctx.table("latest").put(reading.sensor, 1, ttl_s=1)
+
+    collect_deletions = Expiry.collect_deletions
+    lost: list[Worker] = []
+
+    async def run() -> None:
+        async with Harness(remember, topics=[TopicSpec(name="faults.reading", partitions=1)]) as harness:
+
+            async def collect_and_lose(expiry: Expiry, time_ms: int) -> State:
+                deletions = await collect_deletions(expiry, time_ms)
+                if deletions and not lost:
+                    lost.append(worker := harness.worker(remember))
+                    await worker.on_lost([TopicPartition("faults.reading", 0)])
+                return deletions
+
+            monkeypatch.setattr(Expiry, "collect_deletions", collect_and_lose)
+            await harness.publish(Reading(sensor="a"))
+            await asyncio.sleep(70)
+            assert [worker.counters.restarts for worker in lost] == [0]
+
+    simulation.run(run())
