@@ -11,6 +11,7 @@ from sixfold import ALL, Context, function
 from sixfold.bus.base import State, TopicPartition, TopicSpec
 from sixfold.state.expiry import Expiry
 from sixfold.testing import Harness, simulation
+from sixfold.worker.event_time import partition
 from sixfold.worker.settings import DEFAULT
 from sixfold.worker.worker import Worker
 from sixfold_events import Event
@@ -88,6 +89,24 @@ def test_waiting_records_survive_the_deletion_of_another_input_topic() -> None:
             await harness.publish(Checked(sensor="b"))
             await asyncio.sleep(20)
             assert sorted(event.sensor for event in await harness.emitted(Logged)) == ["a", "b"]
+
+    simulation.run(run())
+
+
+def test_many_records_from_the_future_do_not_hold_those_of_other_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(partition, "WAITING_RECORDS_MAX", 3)
+    future = datetime.datetime.fromtimestamp(simulation.START_S + 600, datetime.UTC)
+    check = function(on=Reading, emits=Checked, name="check")(_check)
+
+    async def run() -> None:
+        specs = [TopicSpec(name=name, partitions=1) for name in ("faults.checked", "faults.alarm")]
+        async with Harness(check, log, topics=specs, limits=DEFAULT) as harness:
+            positions = await harness.publish(*[Reading(sensor="a")] * 3, origin=future)
+            await asyncio.sleep(5)
+            positions += await harness.publish(Reading(sensor="d"))
+            assert positions[0].partition != positions[-1].partition
+            await asyncio.sleep(5)
+            assert await harness.emitted(Logged) == [Logged(sensor="d")]
 
     simulation.run(run())
 

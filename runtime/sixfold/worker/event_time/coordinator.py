@@ -173,6 +173,8 @@ class TimeCoordinator:
                 ]
                 if self._is_awaited:
                     times.append(0)  # a downstream function needs the frontier, also without records
+                if any(partition.paused for partition in sequencer.partitions.values()):
+                    times.append(0)  # its unread records may be earlier than those that wait
                 needed += [max(time_ms, sequencer.mark_ms + 1) for time_ms in times if time_ms is not None]
         return min(needed, default=None)
 
