@@ -125,7 +125,7 @@ compare: $(STAMP) ## Measure this checkout against another revision (REV=main BE
 simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
 
-simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker SEEDS=500 FIRST=0 BUS=embedded or kafka)
+simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker or event_time SEEDS=500 FIRST=0 BUS=embedded or kafka)
 	$(BIN)/python -m tests.models --model $(MODEL) --seeds $(SEEDS) --first $(FIRST) --bus $(BUS)
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")

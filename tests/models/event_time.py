@@ -16,13 +16,16 @@ from pathlib import Path
 from typing import Any, cast
 
 import msgspec
-from tests.event_time import history
-from tests.event_time.application import TOPICS, Application
-from tests.event_time.history import Input, Kind, Outcome
+from tests.models import event_time_history as history
+from tests.models.event_time_application import TOPICS, Application
+from tests.models.event_time_history import Input, Kind, Outcome
+from tests.support import buses, naming
+from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.wrapped import WrappedConsumer
 
+from sixfold import clock as clocks
 from sixfold import origin, publisher
-from sixfold.bus.base import Bus, NewRecord, TopicSpec
+from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, TopicSpec
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.testing import simulation
@@ -35,6 +38,7 @@ TICK_S = 0.02
 """Time of the event loop for each millisecond of the history."""
 SUSPENSION_MS_MAX = 60
 POLL_S = 0.1
+INJECTED_ERRORS = (InjectedCrashError, BusUnavailableError)
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
@@ -55,11 +59,12 @@ class WallClock:
 
 
 class UnreliableBus:
-    """The bus of a worker that is suspended around its calls, and crashes before, during or after a commit."""
+    """The bus of a worker that is suspended around its calls, loses responses, and crashes at any point of a commit."""
 
     def __init__(self, bus: Bus, rng: random.Random, on_stored: Callable[[NewRecord], None]) -> None:
         self.suspension_rate = rng.choice([0, 0.02, 0.1])
         self.crash_rate = rng.choice([0, 0.05, 0.3])
+        self.error_rate = rng.choice([0, 0, 0.05])
         self._bus = bus
         self._rng = rng
         self._on_stored = on_stored
@@ -81,8 +86,11 @@ class UnreliableBus:
                 await self._commit(commit, contents, is_interrupted=has_crashed and self._rng.random() < 0.7)
             if has_crashed:
                 raise InjectedCrashError("the test killed this worker")
+            if not contents.get("atomic"):
+                self._lose_response()
 
-        return WrappedConsumer(self._bus.subscribe(*arguments, **options), {"commit": commit})
+        calls = {"commit": commit, "get_row": self._call, "scan_rows": self._call}
+        return WrappedConsumer(self._bus.subscribe(*arguments, **options), calls)
 
     async def _commit(self, commit: Callable[..., Awaitable[None]], contents: Any, *, is_interrupted: bool) -> None:
         records: Sequence[NewRecord] = contents.get("records", ())
@@ -96,11 +104,16 @@ class UnreliableBus:
         for record in records:
             self._on_stored(record)
 
-    async def _call(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    async def _call(self, method: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
         await self._suspend()
-        response = await method(*arguments)
+        response = await method(*arguments, **options)
         await self._suspend()
+        self._lose_response()
         return response
+
+    def _lose_response(self) -> None:
+        if self._rng.random() < self.error_rate:
+            raise BusUnavailableError("the test dropped this response")
 
     async def _suspend(self) -> None:
         if self._rng.random() < self.suspension_rate:
@@ -133,7 +146,7 @@ class Cluster:
             buffer_bytes_max=self._options.buffer_bytes_max,
         )
 
-    async def check(self, within_s: float) -> None:
+    async def check(self, within_s: float) -> object:
         """Raises AssertionError unless the workers reach the expected results within `within_s` after the history."""
         specs = [TopicSpec(name=self._prefix + topic, partitions=self._options.partitions) for topic in TOPICS]
         await runner.create_topics(self._bus, self._application.functions, specs)
@@ -146,6 +159,7 @@ class Cluster:
             await asyncio.gather(*self._tasks)
         if difference := self._compare():
             raise AssertionError(f"after the workers stopped, {difference}\n{self._options}")
+        return [outcome.calls for outcome in self._application.outcomes.values()]
 
     async def _run_history(self) -> None:
         inputs, functions = self._history.inputs, self._application.functions
@@ -170,7 +184,7 @@ class Cluster:
                 else:
                     second_workers[function.name] = self._start_worker(function, behind_ms=self._rng.randint(0, 10))
         for bus in self._buses:
-            bus.suspension_rate = bus.crash_rate = 0
+            bus.suspension_rate = bus.crash_rate = bus.error_rate = 0
         self._elapsed_ms += history.CLOSING_MS
 
     def _start_worker(self, function: AnyFunction, *, behind_ms: int) -> asyncio.Event:
@@ -220,7 +234,7 @@ class Cluster:
         deadline_s = loop.time() + within_s
         while difference := self._compare() or await self._describe_lag():
             for run in self._runners:
-                if failure := run.bug or (None if isinstance(run.crash, InjectedCrashError) else run.crash):
+                if failure := run.bug or (None if isinstance(run.crash, INJECTED_ERRORS) else run.crash):
                     raise failure
             if loop.time() > deadline_s:
                 waits = {run.function.name: run.counters.waiting_for for run in self._runners}
@@ -257,12 +271,21 @@ class Cluster:
         return next(filter(None, differences), "")
 
 
-async def check_on_embedded_log(seed: int) -> None:
-    """Checks one history on a new embedded log. Meant for the event loop of `sixfold.testing.simulation`."""
-    now_ms = 1_415_811_600_000
-    with tempfile.TemporaryDirectory(prefix="sixfold-") as directory:
-        async with simulation.open_bus(Path(directory), WallClock(lambda: now_ms)) as bus:
-            await Cluster(seed, bus, Path(directory), "", now_ms).check(within_s=20)
+async def check(seed: int, bus: str) -> object:
+    """Runs the history of `seed` on the bus with this URL, and returns the handlers' calls. See `runner.py`."""
+    with tempfile.TemporaryDirectory(prefix="sixfold-") as path:
+        directory = Path(path)
+        if bus == "embedded:":
+            now_ms = round(simulation.START_S * 1000)
+            async with simulation.open_bus(directory, WallClock(lambda: now_ms)) as log:
+                return await Cluster(seed, log, directory, "", now_ms).check(within_s=30)
+        names, location = naming.Names(), buses.BusLocation(bus, directory)
+        try:
+            async with buses.open_bus(location) as kafka:
+                cluster = Cluster(seed, kafka, directory, names("history") + ".", clocks.now_ms(clocks.SystemClock()))
+                return await cluster.check(within_s=60 * TIMEOUT_FACTOR)
+        finally:
+            await names.delete_all(location)
 
 
 async def _run(function_runner: runner.FunctionRunner, process: Process) -> None:

@@ -1,4 +1,4 @@
-"""The functions of `history.py`, as a user declares them. They also record their calls."""
+"""The functions of `event_time_history.py`, as a user declares them. They also record their calls."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ import random
 import types
 from typing import Any
 
-from tests.event_time import history
-from tests.event_time.history import Call, Kind, Options, Outcome, Payload
+from tests.models import event_time_history as history
+from tests.models.event_time_history import Call, Kind, Options, Outcome, Payload
 
-from sixfold import ALL, Context, Event, Tumbling, function, key_by, origin
+from sixfold import ALL, Context, Event, TemporaryError, Tumbling, function, key_by, origin
 from sixfold.bus.base import NewRecord
 from sixfold.functions import AnyFunction
 from sixfold_events.type_registry import TypeRegistry
 
 TOPICS = ("sales", "cleaned", "rates", "regional", "reminders", "totals", "grand")
 HANDLER_S_MAX = 0.1
+FAILURE_RATE = 0.05
 
 
 @functools.cache
@@ -144,6 +145,8 @@ class Application:
                 reminder = self.create_event("reminders", payload._replace(key=payload.region))
                 ctx.schedule(datetime.timedelta(milliseconds=delay_ms), reminder)
         await self._record_call("total", event, ctx)
+        if ctx.attempt == 1 and self._rng.random() < FAILURE_RATE:
+            raise TemporaryError("the test fails this attempt")
 
     async def _add_total(self, event: Event, ctx: Context) -> None:
         payload = to_payload(event)
