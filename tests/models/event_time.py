@@ -25,6 +25,7 @@ from tests.support.wrapped import WrappedConsumer
 
 from sixfold import clock as clocks
 from sixfold import origin, publisher
+from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, TopicSpec
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -38,7 +39,6 @@ TICK_S = 0.02
 """Time of the event loop for each millisecond of the history."""
 SUSPENSION_MS_MAX = 60
 POLL_S = 0.1
-INJECTED_ERRORS = (InjectedCrashError, BusUnavailableError)
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
@@ -65,6 +65,8 @@ class UnreliableBus:
         self.suspension_rate = rng.choice([0, 0.02, 0.1])
         self.crash_rate = rng.choice([0, 0.05, 0.3])
         self.error_rate = rng.choice([0, 0, 0.05])
+        self.has_repeated_outputs = False
+        """Whether outputs were stored again after their offsets. Such copies can be stragglers, and are skipped."""
         self._bus = bus
         self._rng = rng
         self._on_stored = on_stored
@@ -86,8 +88,9 @@ class UnreliableBus:
                 await self._commit(commit, contents, is_interrupted=has_crashed and self._rng.random() < 0.7)
             if has_crashed:
                 raise InjectedCrashError("the test killed this worker")
-            if not contents.get("atomic"):
-                self._lose_response()
+            if not contents.get("atomic") and self._rng.random() < self.error_rate:
+                self.has_repeated_outputs |= bool(contents.get("records"))
+                raise BusUnavailableError("the test dropped the response to this commit")
 
         calls = {"commit": commit, "get_row": self._call, "scan_rows": self._call}
         return WrappedConsumer(self._bus.subscribe(*arguments, **options), calls)
@@ -108,12 +111,9 @@ class UnreliableBus:
         await self._suspend()
         response = await method(*arguments, **options)
         await self._suspend()
-        self._lose_response()
-        return response
-
-    def _lose_response(self) -> None:
         if self._rng.random() < self.error_rate:
             raise BusUnavailableError("the test dropped this response")
+        return response
 
     async def _suspend(self) -> None:
         if self._rng.random() < self.suspension_rate:
@@ -234,7 +234,7 @@ class Cluster:
         deadline_s = loop.time() + within_s
         while difference := self._compare() or await self._describe_lag():
             for run in self._runners:
-                if failure := run.bug or (None if isinstance(run.crash, INJECTED_ERRORS) else run.crash):
+                if failure := run.bug or (None if _is_injected(run.crash) else run.crash):
                     raise failure
             if loop.time() > deadline_s:
                 waits = {run.function.name: run.counters.waiting_for for run in self._runners}
@@ -256,7 +256,7 @@ class Cluster:
             return f"a handler failed: {self._application.unexpected_errors[0]}"
         stragglers = sum(run.counters.stragglers for run in self._runners)
         has_stragglers = kind is Kind.STRAGGLERS and not self._options.is_replay
-        if stragglers and not has_stragglers:
+        if stragglers and not has_stragglers and not any(bus.has_repeated_outputs for bus in self._buses):
             return f"expected no straggler, found {stragglers}"
         if has_stragglers or kind is Kind.TABLES:
             return (
@@ -281,7 +281,7 @@ async def check(seed: int, bus: str) -> object:
                 return await Cluster(seed, log, directory, "", now_ms).check(within_s=30)
         names, location = naming.Names(), buses.BusLocation(bus, directory)
         try:
-            async with buses.open_bus(location) as kafka:
+            async with open_bus(bus, data_dir=directory, threaded=True) as kafka:
                 cluster = Cluster(seed, kafka, directory, names("history") + ".", clocks.now_ms(clocks.SystemClock()))
                 return await cluster.check(within_s=60 * TIMEOUT_FACTOR)
         finally:
@@ -293,6 +293,11 @@ async def _run(function_runner: runner.FunctionRunner, process: Process) -> None
         await function_runner.run(process.stopping)
     finally:
         await process.resources.close()
+
+
+def _is_injected(error: Exception | None) -> bool:
+    injected = (InjectedCrashError, BusUnavailableError)
+    return error is not None and (isinstance(error, injected) or isinstance(error.__cause__, injected))
 
 
 def _compare_outcomes(name: str, actual: Outcome, expected: Outcome) -> str:

@@ -23,7 +23,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import supports_static_membership
-from sixfold.bus.base import BusUnavailableError, FencedError, Record, TopicPartition
+from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Record, TopicPartition
 from sixfold.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
@@ -394,7 +394,17 @@ class Worker:
         self.counters.retrying = self._dispatcher.retrying + len(self._timer_service.list_retry_times_s())
 
     async def on_assigned(self, partitions: Sequence[TopicPartition]) -> None:
-        """Starts to handle newly assigned partitions. The bus calls this during a rebalance."""
+        """Starts to handle newly assigned partitions. The bus calls this during a rebalance.
+
+        The next fetch raises an error of this method, and the worker ends.
+        """
+        try:
+            await self._take_over(partitions)
+        except BusUnavailableError as error:
+            # The fetcher would retry this error, and continue without the partitions' timers and checkpoints.
+            raise BusError(f"cannot load the state of {_format_partitions(partitions)}: {error}") from error
+
+    async def _take_over(self, partitions: Sequence[TopicPartition]) -> None:
         self._is_assigning = True
         bases = {tp: self._consumer.position(tp) for tp in partitions}
         numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
