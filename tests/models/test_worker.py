@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-FAILED_ONCE = (347, 510)
-"""Seeds that found a fault: a batch that a rebalance interrupts. They lose their meaning if the generator changes."""
+FAILED_ONCE = (347, 510, 1029)
+"""Seeds that found a fault: an interrupted batch. They lose their meaning if the generator changes."""
 
 
 @pytest.mark.parametrize("seed", [*range(80), *FAILED_ONCE])

@@ -86,13 +86,12 @@ class BatchProcessor(Processor):
         assert self._function.batch is not None
         if queue.chunks:
             return queue.chunks.popleft()
-        first = queue.items[0]
-        if not first.partition.attempts:
+        head = list(itertools.islice(queue.items, self._function.batch.size))
+        if not any(item.partition.attempts for item in head):
             return self._function.batch.size
         if exclusive and self._function.batch.bisect:
             return 1
-        failed_attempts = _count_failed_attempts(first)
-        head = itertools.islice(queue.items, self._function.batch.size)
+        failed_attempts = _count_failed_attempts(head[0])
         same_attempt = itertools.takewhile(lambda item: _count_failed_attempts(item) == failed_attempts, head)
         return sum(1 for _ in same_attempt)
 

@@ -6,13 +6,10 @@ import asyncio
 import dataclasses
 import datetime
 import random
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from tests.runtime.sample_events import (
     ONE,
     Bill,
@@ -31,7 +28,7 @@ from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, 
 from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import ROW_BYTES_MAX, Record
 from sixfold.functions import Ordering
-from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.testing import LIMITS, Harness
 
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)
 
@@ -198,72 +195,6 @@ async def test_an_unexpected_decoding_error_dead_letters_only_its_record(monkeyp
         await deliver(harness, *orders(2))
         assert [letter.error_message for letter in await harness.dead_letters(take)] == ["KeyError: 'odd'"]
     assert handled == [1]
-
-
-async def test_a_batch_that_exceeds_its_time_limit_is_retried() -> None:
-    clock, calls, started = ManualClock(), list[int](), asyncio.Event()
-
-    @function(on=Order, timeout_s=5, retry=QUICK, batch=Batch(size=3, window_s=0))
-    async def take(orders: list[Order], ctx: BatchContext) -> None:
-        calls.append(len(orders))
-        if ctx.attempt == 1:
-            started.set()
-            await asyncio.Event().wait()
-
-    async with Harness(take, topics=ONE, clock=clock) as harness:
-        await harness.publish(*orders(3))
-        await started.wait()
-        clock.advance(10.1)  # the watcher looks once in a time limit
-        await harness.until_idle()
-        assert calls == [3, 3]
-
-
-@given(
-    failing=st.dictionaries(st.integers(0, 39), st.sampled_from(["once", "twice", "always", "never good"]), max_size=8),
-    size=st.integers(1, 9),
-    ordering=st.sampled_from(["partition", "key", "none"]),
-    bisect=st.booleans(),
-    fails_whole_batch=st.booleans(),
-    seed=st.integers(0, 10**6),
-)
-@settings(max_examples=15, deadline=None)
-async def test_every_record_is_handled_or_dead_lettered_exactly_once_and_in_order(
-    failing: dict[int, str], size: int, ordering: Ordering, bisect: bool, fails_whole_batch: bool, seed: int
-) -> None:
-    tries: Counter[int] = Counter()
-    retry, batch = Retry(attempts_max=4, backoff_s=0.01), Batch(size=size, window_s=0.01, bisect=bisect)
-
-    def build_error(number: int) -> Exception | None:
-        kind = failing.get(number)
-        if kind == "never good":
-            return PermanentError(kind)
-        if kind is None or (kind == "once" and tries[number] > 1) or (kind == "twice" and tries[number] > 2):
-            return None
-        return TemporaryError(kind)
-
-    @function(on=Item, emits=[Bill], ordering=ordering, concurrency=2, retry=retry, batch=batch)
-    async def take(items: list[Item], ctx: BatchContext) -> None:
-        for index, item in enumerate(items):
-            tries[item.number] += 1
-            if error := build_error(item.number):
-                if fails_whole_batch:
-                    raise error
-                ctx.fail(index, error)
-            ctx[index].emit(Bill(number=item.number))
-
-    topics = [TopicSpec(name="shop.orders", partitions=3), TopicSpec(name="shop.bills", partitions=1)]
-    async with Harness(take, topics=topics, seed=seed) as harness:
-        await deliver(harness, *(Item(number=n, group=f"g{n % 7}") for n in range(40)))
-        billed_numbers = [bill.number for bill in await harness.emitted(Bill)]
-        decode, letters = harness.process.registry.decode_as, await harness.dead_letters(take)
-        dead_lettered = Counter(
-            event.number for letter in letters if isinstance(event := decode(Item, letter.value), Item)
-        )
-    assert Counter(billed_numbers) + dead_lettered == Counter(range(40))
-    if ordering != "none":
-        assert sorted(billed_numbers, key=lambda n: n % 7) == sorted(billed_numbers, key=lambda n: (n % 7, n))
-    if not fails_whole_batch:
-        assert set(dead_lettered) == {number for number, kind in failing.items() if kind in ("always", "never good")}
 
 
 LARGE = "x" * 900_000

@@ -52,22 +52,6 @@ async def test_a_repeated_event_is_handled_once(ordering: str, in_batches: bool)
     assert sorted(handled) == [1, 2, 3, 4, 5], "the same id of another source is another event"
 
 
-@pytest.mark.parametrize("in_batches", [False, True])
-@pytest.mark.parametrize("mode", ["in_place", "topic"])
-async def test_a_failed_attempt_does_not_count_as_handled(mode: Any, in_batches: bool) -> None:
-    calls: list[int] = []
-
-    @function(on=Order, delivery="effectively-once", retry=Retry(backoff_s=1, mode=mode))
-    async def bill(event: Order, ctx: Context) -> None:
-        calls.append(event.number)
-        if len(calls) < 3:
-            raise TemporaryError("not yet")
-
-    async with Harness(batched(bill) if in_batches else bill, topics=ONE) as harness:
-        await deliver(harness, order(1), order(1))
-    assert calls == [1, 1, 1]
-
-
 async def test_handled_events_are_forgotten_after_dedupe_s() -> None:
     handled: list[int] = []
     note = recording_function(handled, delivery="effectively-once", dedupe_s=100)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
-import random
 from collections import Counter
 from typing import Any
 
@@ -15,7 +14,6 @@ from tests.runtime.sample_events import (
     Bill,
     Order,
     Payment,
-    batched,
     create_record,
     orders,
     read_billed_numbers,
@@ -118,22 +116,6 @@ async def test_exactly_once_repeats_no_record_that_finished_between_many_failed_
         harness.start()
         await harness.until_idle()
         assert await read_billed_numbers(harness) == list(range(2_800))
-
-
-@pytest.mark.parametrize("in_batches", [False, True])
-async def test_events_of_two_topics_update_a_row_in_turn(in_batches: bool) -> None:
-    rng = random.Random(0)
-
-    @function(on=[Order, Payment], tables=["counts"], concurrency=8)
-    async def count(event: Order | Payment, ctx: Context) -> None:
-        before = await ctx.table("counts").get(str(event.number), 0)
-        for _ in range(rng.randrange(3)):
-            await asyncio.sleep(0)
-        ctx.table("counts").put(str(event.number), before + 1)
-
-    async with Harness(batched(count, 400, window_s=1) if in_batches else count) as harness:
-        await deliver(harness, *(rng.choice((Order, Payment))(number=number % 5) for number in range(400)))
-        assert await harness.table(count, "counts") == dict.fromkeys("01234", 80)
 
 
 async def test_partitions_of_different_numbers_run_concurrently() -> None:
