@@ -58,6 +58,11 @@ def add_hop(origin: bytes, function: str, index: int) -> bytes:
     return b"%b %b %06d" % (origin, function.encode(), index)
 
 
+def is_outside(origin: bytes) -> bool:
+    """Whether `origin` has no hop. It then ends with an offset, which has more digits than the index of a hop."""
+    return origin[-7:].isdigit()
+
+
 def get_time_us(origin: bytes) -> int:
     """Returns the time of `origin` in Unix microseconds."""
     return int(origin[:_TIME_DIGITS])

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
 
@@ -116,7 +116,7 @@ def describe(value: Any) -> object:
     return repr(value)
 
 
-@settings(max_examples=200)
+@settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow])
 @given(TYPES, TYPES, st.data())
 def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, data: st.DataObject) -> None:
     value = data.draw(own.values)

@@ -154,3 +154,46 @@ def test_a_worker_survives_the_loss_of_a_partition_while_it_reads_expired_rows(m
             assert [worker.counters.restarts for worker in lost] == [0]
 
     simulation.run(run())
+
+
+SINGLE_PARTITIONS = [TopicSpec(name=name, partitions=1) for name in ("faults.checked", "faults.alarm", "faults.logged")]
+
+
+async def move_offset(harness: Harness, topic: str, offset: int) -> None:
+    """Restarts `log` at another offset of `topic`, as an operator does."""
+    await harness.stop()
+    position = TopicPartition(topic, 0)
+    async with harness.bus.assign([position], group=log.name) as consumer:
+        await consumer.commit(offsets={position: offset})
+    harness.start()
+    await asyncio.sleep(5)
+
+
+def test_a_waiting_record_is_handled_if_the_record_that_raised_its_floor_is_gone() -> None:
+    future = datetime.datetime.fromtimestamp(simulation.START_S + 600, datetime.UTC)
+
+    async def run() -> None:
+        async with Harness(log, topics=SINGLE_PARTITIONS, limits=DEFAULT) as harness:
+            await harness.publish(Checked(sensor="gone"), origin=future)
+            await harness.publish(Checked(sensor="waiting"), Alarm(sensor="later"))
+            await asyncio.sleep(5)
+            await move_offset(harness, "faults.checked", 1)
+            assert [event.sensor for event in await harness.emitted(Logged)] == ["later", "waiting"]
+
+    simulation.run(run())
+
+
+def test_moving_back_one_topic_repeats_only_its_records() -> None:
+    future = datetime.datetime.fromtimestamp(simulation.START_S + 600, datetime.UTC)
+
+    async def run() -> None:
+        async with Harness(log, topics=SINGLE_PARTITIONS, limits=DEFAULT) as harness:
+            await harness.stop()
+            await harness.publish(Checked(sensor="checked"), Alarm(sensor="alarm"))
+            await harness.publish(Alarm(sensor="future"), origin=future)  # keeps the offset before "alarm"
+            harness.start()
+            await asyncio.sleep(5)
+            await move_offset(harness, "faults.checked", 0)
+            assert [event.sensor for event in await harness.emitted(Logged)] == ["checked", "alarm", "checked"]
+
+    simulation.run(run())

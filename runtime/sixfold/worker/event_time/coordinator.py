@@ -18,7 +18,7 @@ from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time import rounds
-from sixfold.worker.event_time.partition import TimeOrderedPartition
+from sixfold.worker.event_time.partition import NO_CHECKPOINT, TimeOrderedPartition
 from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Round, Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.origins import OriginReader
@@ -100,9 +100,9 @@ class TimeCoordinator:
         """Sets a newly assigned partition to its checkpoint, the stored `row`. Its time advances after `enable`."""
         state = partition.state
         sequencer = state.progress if isinstance(state.progress, Sequencer) else Sequencer(state, self._count_straggler)
-        checkpoint = sequencer.load(row).get(partition.tp.topic)
-        floor_us, read = (0, 0) if checkpoint is None else (checkpoint.floor_us, checkpoint.read)
-        partition.attach(sequencer, OriginReader(self._function, self._process, partition.tp.topic, floor_us), read)
+        checkpoint = sequencer.load(row).get(partition.tp.topic, NO_CHECKPOINT)
+        origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
+        partition.attach(sequencer, origins, checkpoint)
         sequencer.partitions[partition.tp.topic] = partition
         sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition
         state.progress = sequencer

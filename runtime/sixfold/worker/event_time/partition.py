@@ -33,6 +33,12 @@ class PartitionCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     """The floor before the record at `offset`."""
     read: int
     """Below this offset, all records up to the frontier are handled."""
+    outside_end: int
+    """Outside records are handled in the order of their offsets, and exactly those below this one are. Their origins
+    cannot tell that, because compaction may remove the record that had raised their floor."""
+
+
+NO_CHECKPOINT = PartitionCheckpoint(offset=0, floor_us=0, read=0, outside_end=0)
 
 
 class RecordSorter(Protocol):
@@ -72,14 +78,24 @@ class TimeOrderedPartition(Partition):
     Only the records that the sequencer has released count as backlog.
     """
 
-    __slots__ = ("_chunks", "_last_key", "_origins", "_stored_read", "_stragglers", "_waiting_count", "sequencer")
+    __slots__ = (
+        "_chunks",
+        "_last_key",
+        "_origins",
+        "_outside_end",
+        "_stored_read",
+        "_stragglers",
+        "_waiting_count",
+        "sequencer",
+    )
 
-    def attach(self, sequencer: RecordSorter, origins: OriginReader, read: int) -> None:
-        """Connects the partition to its sequencer. `read` is that of the stored checkpoint."""
+    def attach(self, sequencer: RecordSorter, origins: OriginReader, stored: PartitionCheckpoint) -> None:
+        """Connects the partition to its sequencer, and continues at the `stored` checkpoint."""
         self.sequencer = sequencer
         self.next_offset = self.base
         self._origins = origins
-        self._stored_read = read
+        self._stored_read = stored.read
+        self._outside_end = stored.outside_end
         self._last_key = b""
         self._chunks: deque[_Chunk] = deque()
         self._stragglers: deque[int] = deque()
@@ -99,7 +115,7 @@ class TimeOrderedPartition(Partition):
             if key > sequencer.released:
                 entries.append((key, record))
                 highest_key = max(highest_key, key)
-            elif record.offset >= self._stored_read:
+            elif record.offset >= (self._outside_end if origin.is_outside(record.origin) else self._stored_read):
                 entries.append((sequencer.admit_straggler(record), record))
                 self._stragglers.append(record.offset)
         self._last_key = key
@@ -143,6 +159,8 @@ class TimeOrderedPartition(Partition):
             self._stragglers.popleft()
         if self.attempts and self.attempts.pop(record.offset, 0):
             self.suspects.discard(record.offset)
+        if origin.is_outside(record.origin):
+            self._outside_end = record.offset + 1
         self.offset_advanced = True
         self.sequencer.complete(build_sort_key(record))
 
@@ -159,7 +177,7 @@ class TimeOrderedPartition(Partition):
         offset, floor_us = (
             (chunks[0].first_offset, chunks[0].floor_us) if chunks else (self.next_offset, self._origins.floor_us)
         )
-        return PartitionCheckpoint(offset, floor_us, max(read, self._stored_read))
+        return PartitionCheckpoint(offset, floor_us, max(read, self._stored_read), self._outside_end)
 
     @property
     def position(self) -> int:

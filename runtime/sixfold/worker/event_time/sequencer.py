@@ -69,18 +69,20 @@ class Sequencer:
     def load(self, row: bytes | None) -> Mapping[str, PartitionCheckpoint]:
         """Continues at the stored checkpoint `row`, and returns its entries by topic.
 
-        If an offset was moved back, or a topic was created again, the function starts again without a frontier.
+        It omits a topic whose offset was moved back, or that was created again. Old records of that topic are then
+        stragglers. If this applies to all topics that were read, the function starts again without a frontier.
         """
         if row is None:
             return {}
         checkpoint = msgspec.msgpack.decode(row, type=Checkpoint)
-        for partition in self.state.partitions:
-            stored = checkpoint.partitions.get(partition.tp.topic)
-            if stored is not None and partition.base < stored.offset:
-                return {}
+        bases = {partition.tp.topic: partition.base for partition in self.state.partitions}
+        stored = {topic: entry for topic, entry in checkpoint.partitions.items() if topic in bases}
+        valid = {topic: entry for topic, entry in stored.items() if bases[topic] >= entry.offset}
+        if len(valid) < len(stored) and not any(entry.read for entry in valid.values()):
+            return {}
         self.frontier = max(self.frontier, checkpoint.frontier)
         self.released = max(self.released, self.frontier)
-        return checkpoint.partitions
+        return valid
 
     def pop_writes(self, *, has_rows: bool) -> Rows:
         """Returns the checkpoint as a row, unless only the clock has moved since the last one."""
