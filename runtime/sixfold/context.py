@@ -21,7 +21,7 @@ from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import windows
-from sixfold.state.table import Table
+from sixfold.state.table import Table, check_timer_name
 from sixfold_events import Event, Tombstone, cloudevents
 
 T = TypeVar("T")
@@ -129,10 +129,17 @@ class Context(msgspec.Struct, eq=False):
 
         With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
         The timer is durable once the handler returned. `name` identifies it: setting a timer with the same name again
-        replaces it, and `unschedule` cancels it. Each partition number has its own names, so handlers of events with
-        the same key share them. Raises UndeclaredEmitError, as `emit` does.
+        replaces it, and `unschedule` cancels it. As with a row's key, it must be the event's key, or begin with it and
+        `/`. Raises UndeclaredEmitError, as `emit` does.
         """
         self._check_declared(event)
+        if name:
+            check_timer_name(name, self.record.key)
+        if self.function.ordering == "time" and type(event) in self.function.key_by:
+            raise errors.DeclarationError(
+                f"{self.function.name} scheduled {type(event).__name__}, which is in its own key_by=, so it would "
+                "return out of order; give the event's class that field as its key=, and remove it from key_by="
+            )
         if isinstance(at, datetime.timedelta):
             due_ms = self._effects.time_ms + round(at.total_seconds() * 1000)
         elif at.tzinfo is None:
@@ -145,6 +152,7 @@ class Context(msgspec.Struct, eq=False):
 
     def unschedule(self, name: str) -> None:
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""
+        check_timer_name(name, self.record.key)
         self._effects.set_timer(name, None)
 
     @overload

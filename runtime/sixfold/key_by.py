@@ -91,8 +91,8 @@ def copy_record(
                 "which has no fields; publish deletions as events, or remove tombstones=True"
             )
         key = get_key(event, field)
-        # Without a key, a repeated copy must still reach the partition that knows its id.
-        numbers = [record.partition % partitions if key is None else select_partition(key, partitions)]
+        # Copies without a key meet in one partition, so that their rows and windows are not split.
+        numbers = [0 if key is None else select_partition(key, partitions)]
     headers = _copy_headers(record, cls)
     return [NewRecord(target.by_key_topic, record.value, key, headers, number, now_ms) for number in numbers]
 

@@ -84,8 +84,23 @@ def parse_time_us(text: bytes, timestamp_ms: int) -> int | None:
     return time_us if time_us <= timestamp_ms * 1000 + AHEAD_US_MAX else None
 
 
-def encode_time_header(moment: datetime.datetime, now_ms: int) -> tuple[str, bytes]:
-    """Returns the header that gives a published event the origin `moment`.
+class HistoryTimes:
+    """Gives imported events their times. Events with one origin get ascending times, so that they keep their order."""
+
+    def __init__(self) -> None:
+        self._requested_us = self._returned_us = -1
+
+    def encode_header(self, moment: datetime.datetime, now_ms: int) -> tuple[str, bytes]:
+        """Returns the header for the next event, whose origin is `moment`. Raises the errors of `_to_time_us`."""
+        requested_us = _to_time_us(moment, now_ms)
+        is_in_order = requested_us >= self._requested_us
+        self._returned_us = max(requested_us, self._returned_us + 1) if is_in_order else requested_us
+        self._requested_us = requested_us
+        return TIME_HEADER, b"%d" % self._returned_us
+
+
+def _to_time_us(moment: datetime.datetime, now_ms: int) -> int:
+    """Converts an origin that a user gave to Unix microseconds.
 
     Raises UsageError unless `moment` has a time zone and lies between 1970 and one hour after `now_ms`.
     """
@@ -98,4 +113,4 @@ def encode_time_header(moment: datetime.datetime, now_ms: int) -> tuple[str, byt
             f"origin={moment.isoformat()}: expected a time from 1970 to now, which is {now.isoformat()}; an origin "
             "is for events of the past"
         )
-    return TIME_HEADER, b"%d" % time_us
+    return time_us

@@ -178,6 +178,7 @@ class Publisher:
         `create_event_id` returns the id of each event. The default is 128 random bits.
         """
         self._create_event_id = create_event_id or _new_id
+        self._history_times = origins.HistoryTimes()
         self._bus = bus
         self._source = source
         self._clock = clock or clocks.SystemClock()
@@ -197,13 +198,17 @@ class Publisher:
         """Stores `events` durably, in the given order within each partition, each with `headers`.
 
         `origin` imports history: time-ordered functions handle the events as if they were published at that time.
+        Events with the same origin keep the order in which this publisher got them.
         Raises UsageError if it has no time zone or lies in the future.
         """
         records = [await self.record(event, correlation_id=correlation_id, headers=headers) for event in events]
         if origin is not None:
-            header = origins.encode_time_header(origin, clocks.now_ms(self._clock))
-            records = [msgspec.structs.replace(record, headers=[*record.headers, header]) for record in records]
+            records = [self._add_origin(record, origin) for record in records]
         return await self.publish_records(*records)
+
+    def _add_origin(self, record: NewRecord, origin: datetime.datetime) -> NewRecord:
+        header = self._history_times.encode_header(origin, clocks.now_ms(self._clock))
+        return msgspec.structs.replace(record, headers=[*record.headers, header])
 
     async def record(
         self, event: Event | Tombstone, *, correlation_id: str = "", headers: Headers | None = None

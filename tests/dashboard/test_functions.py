@@ -31,7 +31,7 @@ async def count(record: Record, ctx: Context) -> None:
     if record.value == b"unwelcome":
         raise PermanentError("not this one")
     ctx.table("visits").put("ada", {"visits": 7})
-    ctx.schedule(datetime.timedelta(days=1), shop.ReviewWanted(order_id="o-7"), name="tomorrow")
+    ctx.schedule(datetime.timedelta(days=1), shop.ReviewWanted(order_id="o-7"), name="ada/tomorrow")
 
 
 @pytest.mark.slow

@@ -81,7 +81,8 @@ async def advance(request: requests.Request, ctx: Context) -> None:
         return
     await rows.store(machine, request)
     ctx.emit(*machine.events)
-    for name, timer in machine.timers.items():
+    for run_id, timer in machine.timers.items():
+        name = f"{request.pipeline}/{run_id}"
         if timer is None:
             ctx.unschedule(name)
         else:

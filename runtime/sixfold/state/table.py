@@ -14,7 +14,15 @@ from sixfold.state import rows
 from sixfold.state.overlay import PAGE_ROWS_MAX, Overlay, TableReader
 from sixfold_events.event import Event, get_key
 
-__all__ = ["RowKeyError", "RowTooLargeError", "Table", "TableReader", "check_row_key", "classify_row_key_error"]
+__all__ = [
+    "RowKeyError",
+    "RowTooLargeError",
+    "Table",
+    "TableReader",
+    "check_row_key",
+    "check_timer_name",
+    "classify_row_key_error",
+]
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -42,6 +50,24 @@ class RowKeyError(errors.DeclarationError):
             f"found {self.key[:100]!r}. The rows of other keys are in other partitions. To give the events this key, "
             "declare key_by=. For a table with a separate copy in each partition, declare shared_tables="
         )
+
+
+class TimerNameError(RowKeyError):
+    """A handler named a timer that does not belong to the key of its event."""
+
+    def __str__(self) -> str:
+        own_key = self.event_key[:100].decode(errors="backslashreplace")
+        return (
+            f"expected the event's key {own_key!r} as the name of a timer, or a name that begins with "
+            f"{own_key + '/'!r}, found {self.key[:100]!r}. The timers of other keys are in other partitions. To give "
+            "the events this key, declare key_by="
+        )
+
+
+def check_timer_name(name: str, event_key: bytes | None) -> None:
+    """Raises TimerNameError unless `name` follows the rule of `check_row_key`. A named timer is a row, too."""
+    if event_key is not None and not _belongs_to(name, event_key):
+        raise TimerNameError("timers", name, event_key)
 
 
 def check_row_key(table: str, key: str, event_key: bytes | None) -> None:

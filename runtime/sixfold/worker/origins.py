@@ -43,6 +43,7 @@ class OriginReader:
         self._topology = process.topology
         self._checked_source: bytes | None = None
         self._has_reported_source = False
+        self._has_reported_history = False
 
     @property
     def is_sorted(self) -> bool:
@@ -61,6 +62,8 @@ class OriginReader:
         time_us = None if imported is None else origin.parse_time_us(imported, record.timestamp_ms)
         if time_us is None:
             time_us = cloudevents.get_time_us(record.headers, record.timestamp_ms)
+        elif time_us // 1000 < self.floor_us // 1000 and not self._has_reported_history:
+            self._report_unsorted_history(record, time_us)
         if time_us > self.floor_us:
             self.floor_us = time_us
             if time_us > self._warned_us:
@@ -83,7 +86,10 @@ class OriginReader:
         writer = source.removeprefix(_FUNCTION_SOURCE)
         name = writer.decode(errors="replace")
         if writer in self._writers:
-            cause = "it comes from a timer, or was written before the application had a time-ordered function"
+            cause = (
+                "it comes from a timer, or its function did not know this one when it wrote it; if that function still "
+                "runs without this one in its application, restart it with --app"
+            )
         elif name not in self._topology.functions and name != self._function.name:
             cause = "its function is not in this application; if it belongs there, put both into one App"
         else:
@@ -95,6 +101,18 @@ class OriginReader:
             function=self._function.name,
             writer=name[:100],
             record=f"{record.topic}:{record.partition}:{record.offset}",
+        )
+
+    def _report_unsorted_history(self, record: Record, time_us: int) -> None:
+        self._has_reported_history = True
+        structlog.get_logger().warning(
+            "imported history is not in order: an event follows a later one in its partition, and is handled at that "
+            "one's time; sort the whole history by origin, and publish it to empty topics",
+            action="time.unsorted",
+            function=self._function.name,
+            record=f"{record.topic}:{record.partition}:{record.offset}",
+            origin=clocks.format_ms(time_us // 1000),
+            handled_at=clocks.format_ms(self.floor_us // 1000),
         )
 
     def _warn_if_future(self, record: Record) -> None:

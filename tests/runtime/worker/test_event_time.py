@@ -6,12 +6,13 @@ import dataclasses
 import datetime
 import operator
 import random
+from collections.abc import Callable
 
 import pytest
 from structlog.testing import capture_logs
 
 from sixfold import Context, Tumbling, errors, function, origin
-from sixfold.bus.base import Record
+from sixfold.bus.base import Record, TopicSpec
 from sixfold.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
 from sixfold.testing import Harness
@@ -239,3 +240,69 @@ def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
         assert buffer.pop_before(limit, count, 10**6) == [(key, expected.pop(key)) for key in first_keys]
         assert buffer.first_key == min(expected, default=None)
     buffer.close()
+
+
+@function(on=[Placed, Paid], key_by={Paid: "order"}, emits=Expired)
+async def echo(event: Placed | Paid, ctx: Context) -> None:
+    ctx.emit(Expired(order=f"{type(event).__name__} {event.order}"))
+
+
+async def test_imported_events_with_one_origin_keep_the_order_of_publishing() -> None:
+    specs = [TopicSpec(name=f"timed.{name}", partitions=1) for name in ("placed", "paid", "expired")]
+    events = [cls(order=str(number)) for number in range(4) for cls in (Placed, Paid)]
+    async with Harness(echo, topics=specs) as harness:
+        await harness.stop()
+        await harness.publish(*events[:4], origin=HISTORY)
+        await harness.publish(*events[4:], origin=HISTORY)
+        harness.start()
+        await harness.until_idle()
+        handled = [event.order for event in await harness.emitted(Expired)]
+    assert handled == [f"{type(event).__name__} {event.order}" for event in events]
+
+
+async def test_history_that_is_not_in_order_is_logged() -> None:
+    with capture_logs() as logs:
+        async with Harness(echo) as harness:
+            await harness.stop()
+            await harness.publish(Placed(order="1"), origin=HISTORY + datetime.timedelta(days=1))
+            await harness.publish(Placed(order="1"), origin=HISTORY)
+            harness.start()
+            await harness.until_idle()
+    assert [line["handled_at"] for line in logs if line.get("action") == "time.unsorted"] == ["2013-01-02T00:00:00Z"]
+
+
+@pytest.mark.parametrize(
+    ("call", "message"),
+    [
+        (lambda ctx: ctx.schedule(datetime.timedelta(1), Expired(order="1"), name="ada"), "as the name of a timer"),
+        (lambda ctx: ctx.unschedule("ada"), "as the name of a timer"),
+        (lambda ctx: ctx.schedule(datetime.timedelta(1), Paid(order="1")), "in its own key_by="),
+    ],
+)
+async def test_a_timer_that_would_miss_its_key_or_its_turn_is_rejected(
+    call: Callable[[Context], None], message: str
+) -> None:
+    @function(on=[Placed, Paid], key_by={Paid: "order"}, emits=[Paid, Expired])
+    async def wrong(event: Placed | Paid, ctx: Context) -> None:
+        call(ctx)
+
+    async with Harness(wrong) as harness:
+        await harness.publish(Placed(order="1"))
+        with pytest.raises(errors.DeclarationError, match=message):
+            await harness.until_idle()
+
+
+async def test_events_without_a_value_for_key_by_meet_in_one_partition() -> None:
+    class Visit(Event, topic="timed.visit", key="page"):
+        page: str
+        user: str | None = None
+
+    @function(on=Visit, key_by={Visit: "user"}, tables="counts")
+    async def count(visit: Visit, ctx: Context) -> None:
+        counts, user = ctx.table("counts", int), visit.user or "guest"
+        counts.put(user, await counts.get(user, 0) + 1)
+
+    async with Harness(count) as harness:
+        await harness.publish(*(Visit(page=str(number)) for number in range(12)))
+        await harness.until_idle()
+        assert await harness.table(count, "counts") == {"guest": 12}

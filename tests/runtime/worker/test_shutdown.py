@@ -168,7 +168,8 @@ async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
     async def remind(orders: list[Order], ctx: Any) -> None:
         [(_, slot)] = worker.list_calls()
         await eventually(lambda: not slot.partitions[0].accepting, "the worker stops")
-        ctx[0].schedule(datetime.timedelta(hours=1), Bill(number=0), name="the first name needs a call of the bus")
+        # The first name needs a call of the bus.
+        ctx[0].schedule(datetime.timedelta(hours=1), Bill(number=0), name=str(orders[0].number))
 
     with capture_logs() as logs:
         async with Harness(remind, topics=ONE, limits=dataclasses.replace(LIMITS, drain_s=20)) as harness:

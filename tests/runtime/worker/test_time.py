@@ -26,9 +26,9 @@ HOUR = datetime.timedelta(hours=1)
 async def remind(event: Order | Payment, ctx: Context) -> None:
     """The text of an order is the name of its timer."""
     if isinstance(event, Payment):
-        ctx.unschedule("later")
+        ctx.unschedule(f"{event.number}/later")
     else:
-        ctx.schedule(HOUR, Bill(number=event.number), name=event.text or None)
+        ctx.schedule(HOUR, Bill(number=event.number), name=f"{event.number}/{event.text}" if event.text else None)
 
 
 async def test_a_timer_fires_once_at_its_time_or_after_a_stop() -> None:
@@ -76,7 +76,7 @@ async def test_a_retry_can_set_timers() -> None:
         if ctx.attempt == 1 and order.text == "old":
             ctx.schedule(HOUR, Bill(number=-1))  # a failed attempt sets no timer
             raise TemporaryError("once")
-        ctx.schedule(HOUR, Bill(number=1, text=order.text), name="x")
+        ctx.schedule(HOUR, Bill(number=1, text=order.text), name=str(order.number))
 
     async with Harness(later) as harness:
         await deliver(harness, Order(number=1, text="old"))
