@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
+import inspect
 import re
 import sys
 from pathlib import Path
@@ -46,7 +48,7 @@ async def test_the_python_of_a_page_works(page: Page, tmp_path: Path, monkeypatc
         for name in names:
             for key, test in list(vars(importlib.import_module(name)).items()):
                 if key.startswith("test_"):
-                    await test()
+                    await (test() if inspect.iscoroutinefunction(test) else asyncio.to_thread(test))
     finally:
         for name in names:
             sys.modules.pop(name, None)

@@ -16,8 +16,8 @@ from typing import Any
 from sixfold.testing import simulation
 
 EMBEDDED = "embedded:"
-CONCURRENCY = 20
-"""Seeds that run at the same time on Kafka, where a seed mostly waits for rebalances."""
+CONCURRENCY = 8
+"""Seeds that run at the same time on Kafka. More are slower, because each client reads the metadata of all topics."""
 
 Check = Callable[[int, str], Coroutine[Any, Any, object]]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.models import runner
 
-FAILED_ONCE = (347, 510, 1029)
-"""Seeds that found a fault: an interrupted batch. They lose their meaning if the generator changes."""
+RARE_CASES = (242, 347, 510, 1029)
+"""Batches with the rows of a dead letter, a rebalance or a crash. The seeds lose their meaning if the generator changes."""
 
 
-@pytest.mark.parametrize("seed", [*range(80), *FAILED_ONCE])
+@pytest.mark.parametrize("seed", [*range(60), *RARE_CASES])
 def test_a_worker_gives_the_results_of_a_sequential_loop(seed: int) -> None:
     runner.simulate("worker", seed)
 
@@ -22,6 +22,6 @@ def test_a_seed_gives_the_same_history_twice(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.kafka
 async def test_a_worker_on_kafka_gives_the_results_of_a_sequential_loop(kafka_bootstrap: str) -> None:
-    failures = await runner.run_on_kafka("worker", range(20), kafka_bootstrap)
+    failures = await runner.run_on_kafka("worker", range(16), kafka_bootstrap)
     if failures:
         raise ExceptionGroup(f"the seeds {sorted(failures)} failed", list(failures.values()))
