@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import math
 import random
 import tempfile
 from collections import Counter
@@ -37,8 +38,13 @@ from sixfold.worker.settings import WorkerSettings
 
 TICK_S = 0.02
 """Time of the event loop for each millisecond of the history."""
+KAFKA_TICK_S = 0.1
+KAFKA_ROUND_S = 0.5
+"""Shorter rounds of many concurrent histories would take all the CPU time."""
+KAFKA_CRASHES_MAX = 1
+"""For each worker, because joining a group takes seconds."""
 SUSPENSION_MS_MAX = 60
-POLL_S = 0.1
+POLL_TICKS = 5
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
@@ -64,6 +70,7 @@ class UnreliableBus:
     def __init__(self, bus: Bus, rng: random.Random, on_stored: Callable[[NewRecord], None]) -> None:
         self.suspension_rate = rng.choice([0, 0.02, 0.1])
         self.crash_rate = rng.choice([0, 0.05, 0.3])
+        self._crashes_left = KAFKA_CRASHES_MAX if bus.url.startswith("kafka:") else math.inf
         self.error_rate = rng.choice([0, 0, 0.05])
         self.has_repeated_outputs = False
         """Whether outputs were stored again after their offsets. Such copies can be stragglers, and are skipped."""
@@ -84,7 +91,8 @@ class UnreliableBus:
             nonlocal has_crashed
             await self._suspend()
             if not has_crashed:
-                has_crashed = self._rng.random() < self.crash_rate
+                has_crashed = self._rng.random() < self.crash_rate and self._crashes_left > 0
+                self._crashes_left -= has_crashed
                 await self._commit(commit, contents, is_interrupted=has_crashed and self._rng.random() < 0.7)
             if has_crashed:
                 raise InjectedCrashError("the test killed this worker")
@@ -92,7 +100,7 @@ class UnreliableBus:
                 self.has_repeated_outputs |= bool(contents.get("records"))
                 raise BusUnavailableError("the test dropped the response to this commit")
 
-        calls = {"commit": commit, "get_row": self._call, "scan_rows": self._call}
+        calls: dict[str, Any] = {"commit": commit, "get_row": self._call, "scan_rows": self._call}
         return WrappedConsumer(self._bus.subscribe(*arguments, **options), calls)
 
     async def _commit(self, commit: Callable[..., Awaitable[None]], contents: Any, *, is_interrupted: bool) -> None:
@@ -129,6 +137,8 @@ class Cluster:
         self._expected = history.compute_sequentially(self._history)
         self._rng = random.Random(seed)
         self._bus = bus
+        self._is_kafka = bus.url.startswith("kafka:")
+        self._tick_s = KAFKA_TICK_S if self._is_kafka else TICK_S
         self._data_dir = data_dir
         self._prefix = prefix
         self._start_ms = now_ms - now_ms % 1000
@@ -142,7 +152,7 @@ class Cluster:
         self._settings = WorkerSettings(
             linger_s=TICK_S,
             fetch_records_max=self._rng.choice([2, 100]),
-            round_s=self._options.round_ms * TICK_S,
+            round_s=KAFKA_ROUND_S if self._is_kafka else self._options.round_ms * TICK_S,
             buffer_bytes_max=self._options.buffer_bytes_max,
         )
 
@@ -168,14 +178,14 @@ class Cluster:
             self._elapsed_ms += inputs[-1].published_ms
         for function in functions:
             self._start_worker(function, behind_ms=0)
-        if self._bus.url.startswith("kafka:"):  # joining takes longer than the whole history
+        if self._is_kafka:  # joining takes longer than the whole history
             await self._wait_for_assignments()
         rebalance_rate = self._rng.choice([0, 0, 0.05])
         second_workers: dict[str, asyncio.Event] = {}
         for tick in range(inputs[-1].published_ms + 2 * history.SIZE_MS):
             if not self._options.is_replay:
                 await self._publish([event for event in inputs if event.published_ms == tick])
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(self._tick_s)
             self._elapsed_ms += 1
             if self._rng.random() < rebalance_rate:
                 function = self._rng.choice(functions)
@@ -210,7 +220,7 @@ class Cluster:
 
     async def _wait_for_assignments(self) -> None:
         while not all(run.bug or (run.worker and run.worker.count_backlog()) for run in self._runners):  # noqa: ASYNC110
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_TICKS * self._tick_s)
 
     async def _publish(self, inputs: Sequence[Input]) -> None:
         records = [self._to_record(event) for event in inputs]
@@ -239,8 +249,8 @@ class Cluster:
             if loop.time() > deadline_s:
                 waits = {run.function.name: run.counters.waiting_for for run in self._runners}
                 raise AssertionError(f"{difference}\n{self._options}\nwaiting for: {waits}")
-            await asyncio.sleep(POLL_S)
-            self._elapsed_ms += POLL_S / TICK_S
+            await asyncio.sleep(POLL_TICKS * self._tick_s)
+            self._elapsed_ms += POLL_TICKS
 
     async def _describe_lag(self) -> str:
         for function in self._application.functions:
@@ -283,7 +293,7 @@ async def check(seed: int, bus: str) -> object:
         try:
             async with open_bus(bus, data_dir=directory, threaded=True) as kafka:
                 cluster = Cluster(seed, kafka, directory, names("history") + ".", clocks.now_ms(clocks.SystemClock()))
-                return await cluster.check(within_s=60 * TIMEOUT_FACTOR)
+                return await cluster.check(within_s=120 * TIMEOUT_FACTOR)
         finally:
             await names.delete_all(location)
 

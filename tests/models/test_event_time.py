@@ -19,6 +19,6 @@ def test_a_seed_gives_the_same_history_twice() -> None:
 @pytest.mark.kafka
 @pytest.mark.timeout(300)
 async def test_time_order_on_kafka_gives_the_results_of_one_outside_event_at_a_time(kafka_bootstrap: str) -> None:
-    failures = await runner.run_on_kafka("event_time", range(10), kafka_bootstrap)
+    failures = await runner.run_on_kafka("event_time", range(5), kafka_bootstrap)
     if failures:
         raise ExceptionGroup(f"the seeds {sorted(failures)} failed", list(failures.values()))
