@@ -268,6 +268,8 @@ class Cluster:
         has_stragglers = kind is Kind.STRAGGLERS and not self._options.is_replay
         if stragglers and not has_stragglers and not any(bus.has_repeated_outputs for bus in self._buses):
             return f"expected no straggler, found {stragglers}"
+        if has_stragglers and (difference := _compare_origins(outcomes["total"], self._expected["total"])):
+            return difference
         if has_stragglers or kind is Kind.TABLES:
             return (
                 _compare_events(outcomes["total"], self._expected["total"])
@@ -338,6 +340,16 @@ def _compare_events(actual: Outcome, expected: Outcome) -> str:
             return f"total:{number} did not handle {sorted(missing)}"
     if missing := expected.late - actual.late - {call.name for calls in actual.calls.values() for call in calls}:
         return f"total did not handle {sorted(missing)}"
+    return ""
+
+
+def _compare_origins(actual: Outcome, expected: Outcome) -> str:
+    """A straggler keeps its origin."""
+    times_us = {(call.topic, call.name): call.time_us for calls in expected.calls.values() for call in calls}
+    for call in (call for calls in actual.calls.values() for call in calls if call.topic != "reminders"):
+        expected_us = times_us.get((call.topic, call.name), call.time_us)
+        if call.time_us != expected_us:
+            return f"total: expected the origin {expected_us} in {call}"
     return ""
 
 
