@@ -367,7 +367,7 @@ class Harness:
 
         Raises DeclarationError if a function's code contradicts its declaration. If a worker crashed, raises the
         worker's exception. Raises NotIdleError after `within_s` seconds of real time, or of virtual time in a
-        simulation.
+        simulation. The wait for a retry does not count there.
         """
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
@@ -377,8 +377,11 @@ class Harness:
                     run.crash = None  # injected by the test: the worker is restarted at once
                 elif (failure := run.bug or run.crash) is not None:
                     raise failure
-            if not self._advance_to_next_due() and await self._is_idle():
+            is_waiting = self._advance_to_next_due()
+            if not is_waiting and await self._is_idle():
                 return
+            if is_waiting and isinstance(self.clock, simulation.VirtualClock):
+                deadline = asyncio.get_running_loop().time() + within_s
             remaining_s = deadline - asyncio.get_running_loop().time()
             try:
                 # Workers of other processes send no notification, so check regularly as well.
