@@ -434,6 +434,30 @@ def read_boot_id() -> bytes:
         raise _needs_linux_error("detecting a reboot", "/proc/sys") from error
 
 
+def read_pid_namespace() -> str:
+    """Returns an id that two processes share only if their pids mean the same; empty if the system has none.
+
+    Source: namespaces(7). The boot id distinguishes machines.
+    """
+    try:
+        boot_id = read_boot_id().decode().strip()
+        namespace = Path("/proc/self/ns/pid").readlink()
+    except (OSError, UnsupportedPlatformError):
+        return ""
+    return f"{boot_id}/{namespace}"
+
+
+def has_process_ended(pid: int, pid_namespace: str) -> bool:
+    """Whether the process has certainly ended. False if `pid_namespace` is not the result of `read_pid_namespace`."""
+    if not pid_namespace or pid_namespace != read_pid_namespace():
+        return False
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
 def lock_holders(descriptor: int) -> set[int] | None:
     """Returns the pids that hold a lock on the file of `descriptor`; None if the system does not list locks.
 

@@ -20,7 +20,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, publisher, topics
 from sixfold.bus import reader
-from sixfold.bus.base import LATEST, Bus, BusError, NewRecord, Position, Record, TopicPartition
+from sixfold.bus.base import LATEST, Bus, BusError, NewRecord, Position, Record, TopicPartition, UnknownTopicError
 from sixfold.pending_replies import PendingReplies
 from sixfold_events import Event, Tombstone, cloudevents
 from sixfold_events.type_registry import TypeRegistry
@@ -77,6 +77,10 @@ class RequestFailedError(errors.SixfoldError):
 
 class RequestTimeoutError(errors.SixfoldError, TimeoutError):
     """No reply arrived in time. The request may still be handled."""
+
+
+def _missing_topic_error(error: UnknownTopicError) -> UnknownTopicError:
+    return UnknownTopicError(f"{error}. To create the topics of your functions, run `sixfold --app FILE topics apply`")
 
 
 class Client:
@@ -137,7 +141,10 @@ class Client:
 
         `origin` imports history with its own time; see `Publisher.publish`.
         """
-        return await self._publisher.publish(*events, headers=headers, origin=origin)
+        try:
+            return await self._publisher.publish(*events, headers=headers, origin=origin)
+        except UnknownTopicError as error:
+            raise _missing_topic_error(error) from None
 
     async def request(self, event: Event, *, timeout_s: float = TIMEOUT_S) -> Event:
         """Publishes `event` and returns the reply of a function.
@@ -156,6 +163,8 @@ class Client:
                 async with asyncio.timeout(timeout_s):
                     await self._bus.publish([request])
                     reply = await self._decode(await future)
+        except UnknownTopicError as error:
+            raise _missing_topic_error(error) from None
         except TimeoutError:
             raise RequestTimeoutError(
                 f"no reply to {event.__event__.type} within {timeout_s:g} s; check that a function with "

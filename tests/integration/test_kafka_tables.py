@@ -211,3 +211,15 @@ async def test_a_full_disk_under_the_copies_is_reported_and_nothing_is_lost(coun
             row = await consumer.get_row("table", 0, b"00")
             assert row is not None
             assert int(row.rstrip(b"\0")) == last
+
+
+async def test_a_reader_logs_nothing(kafka: Bus, names: naming.Names) -> None:
+    """It runs in a user's script, where the log goes to standard output."""
+    topic, group = await create_topic(kafka, names("t")), names("g")
+    await publish_numbers(kafka, topic, 0, 1)
+    async with kafka.subscribe(group, [topic]) as consumer:
+        await waiting.collect(consumer, 1)
+        await consumer.commit(state={("table", 0): {b"k": b"v"}}, offsets={TopicPartition(topic, 0): 1})
+    with capture_logs() as logs:
+        assert await kafka.read_rows(group, "table", 0) == [(b"k", b"v")]
+    assert logs == []

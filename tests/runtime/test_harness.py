@@ -18,7 +18,7 @@ from tests.support.wrapped import WrappedBus
 from sixfold import Batch, Context, Event, Retry, TemporaryError, function
 from sixfold.bus import Bus, BusUnavailableError, TopicSpec
 from sixfold.bus.reader import TopicView
-from sixfold.errors import DeclarationError
+from sixfold.errors import DeclarationError, UsageError
 from sixfold.functions import AnyFunction
 from sixfold.testing import Faults, Harness, UnexpectedDeadLetterError
 from sixfold.window_specs import Tumbling
@@ -168,3 +168,20 @@ async def test_a_view_waits_for_a_stalled_bus_but_not_for_ever() -> None:
         await view.catch_up(age_s_max=1e9)
         assert applied == [Bill(number=1)]
         await view.close()
+
+
+async def test_a_stopped_harness_advances_its_clock_but_does_not_wait_until_idle() -> None:
+    @function(on=Order, emits=Bill)
+    async def remind(order: Order, ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(hours=1), Bill(number=order.number))
+
+    async with Harness(remind) as harness:
+        await deliver(harness, Order(number=1))
+        await harness.stop()
+        await harness.advance(3600)
+        with pytest.raises(UsageError, match=r"call harness\.start\(\)"):
+            await harness.until_idle()
+        assert await harness.emitted(Bill) == []
+        harness.start()
+        await harness.until_idle()
+        assert await harness.emitted(Bill) == [Bill(number=1)]

@@ -282,3 +282,13 @@ async def handle(event: JobStarted, ctx: {annotation}) -> None: ...
 """
     (tmp_path / "app.py").write_text(source)
     runpy.run_path(str(tmp_path / "app.py"))
+
+
+def test_a_process_counts_as_ended_only_in_its_own_pid_namespace() -> None:
+    with subprocess.Popen(["true"]) as child:
+        child.wait()
+    namespace = platform.read_pid_namespace()
+    assert platform.has_process_ended(child.pid, namespace) == bool(namespace)
+    assert not platform.has_process_ended(os.getpid(), namespace)
+    assert not platform.has_process_ended(child.pid, "another machine")
+    assert not platform.has_process_ended(child.pid, "")

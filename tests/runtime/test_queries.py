@@ -11,6 +11,7 @@ import pytest
 
 from sixfold import App, Context, Event, Hopping, Sliding, Tumbling, errors, function
 from sixfold import clock as clocks
+from sixfold.bus import UnknownTopicError
 from sixfold.bus.partitioner import select_partition
 from sixfold.request_reply import Client
 from sixfold.state import queries
@@ -175,3 +176,10 @@ async def test_a_client_uses_the_bus_and_the_data_directory_of_the_command_line(
         monkeypatch.setenv("SIXFOLD_BUS", "pigeon:")
         with pytest.raises(errors.UsageError, match="pigeon"):
             await app.request(Paid(owner="ada", row="ada", cents=150))
+
+
+async def test_a_client_says_how_to_create_a_missing_topic(tmp_path: Path) -> None:
+    async with App("shop", functions=(store,)).client("embedded:", data_dir=tmp_path) as client:
+        for send in (client.publish, client.request):
+            with pytest.raises(UnknownTopicError, match=r"queries\.paid.*`sixfold --app FILE topics apply`"):
+                await send(Paid(owner="ada", row="ada", cents=150))

@@ -77,7 +77,7 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process", version=3):
+class ProcessMetricsReported(Event, topic="system.processes", key="process", version=4):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer
@@ -98,6 +98,8 @@ class ProcessMetricsReported(Event, topic="system.processes", key="process", ver
     """Upper bounds of the batch size histogram, in records."""
     functions: list[FunctionReport] = msgspec.field(default_factory=list)
     counts: list[CountReport] = msgspec.field(default_factory=list)
+    pid_namespace: str = ""
+    """Identifies the machine and the container in which `pid` is valid; empty if unknown."""
 
 
 class ScheduleFired(Event, topic="system.schedule", key="function"):

@@ -22,8 +22,8 @@ from rich.table import Table
 from rich.text import Text
 
 from sixfold import clock as clocks
-from sixfold import errors
-from sixfold.bus import TopicPartition, reader
+from sixfold import errors, platform
+from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, View, command
 from sixfold.files import system_file
@@ -197,7 +197,8 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
     since_ms = clocks.now_ms(process.clock) - LOST_AFTER_S * 1000
     by_name: dict[str, list[FunctionReport]] = {}
     for report in sorted(newest.values(), key=lambda report: report.reported_at_ms):
-        has_ended = report.stopped or report.reported_at_ms < since_ms
+        is_silent = report.reported_at_ms < since_ms
+        has_ended = report.stopped or is_silent or platform.has_process_ended(report.pid, report.pid_namespace)
         if has_ended and not include_ended:
             continue
         for function in report.functions:
@@ -212,7 +213,9 @@ async def read_status_from_bus(ctx: typer.Context) -> dict[str, RunningFunction]
         return {}
     statuses = {}
     try:
-        async with base.process(ctx, events=()) as process:
+        # `base.process` would create the data directory.
+        async with open_bus(settings.bus_url, data_dir=settings.data_dir) as bus:
+            process = Process(name="cli", data_dir=settings.data_dir, registry=TypeRegistry(()), bus=bus)
             for name, reports in (await read_latest_reports(process)).items():
                 statuses[name] = await _summarize(process, name, reports)
     except errors.SixfoldError as error:

@@ -22,7 +22,7 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import capability, credentials, errors, extras, platform, zones
+from sixfold import bus, capability, credentials, errors, extras, platform, zones
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 _COLOURS = {"running": "green", "starting": "cyan", "stopping": "yellow", "waiting": "red"}
 _DOWN_WAIT_S = 90.0
 _GATEWAY_WAIT_S = 8.0
+_BUS_WAIT_S = 8.0
 
 Names = Annotated[list[str], typer.Argument(help="Names of processes, or their beginnings: volume.storage.a")]
 
@@ -50,14 +51,20 @@ Names = Annotated[list[str], typer.Argument(help="Names of processes, or their b
 async def status(ctx: typer.Context) -> Result:
     """Show all processes of the running system, and all running or unhealthy functions.
 
-    Also shows the processes and functions of `sixfold run --detach`.
+    Also shows the functions of `sixfold run`, and the processes of `sixfold run --detach`.
 
     Example:  sixfold status --json
     """
     from sixfold.cli import functions as function_commands
 
     detached = function_processes.read_detached_status(base.get_settings(ctx).data_dir)
-    system_status, functions = await _fetch_status(ctx, detached)
+    try:
+        system_status, functions = await _fetch_status(ctx, detached)
+    except control.NoSystemError:
+        result = await _read_foreground_status(ctx)
+        if result is None:
+            raise
+        return result
     views: list[View] = [render_table(system_status)]
     if detached is not None and system_status.pid == detached.pid:
         is_same_bus = detached.bus_url == base.get_settings(ctx).bus_url
@@ -72,6 +79,30 @@ async def status(ctx: typer.Context) -> Result:
     elif active_functions := [function for function in functions if function.status != "idle"]:
         views.append(function_commands.render_table(active_functions))
     return Result({**msgspec.structs.asdict(system_status), "functions": functions}, views)
+
+
+async def _read_foreground_status(ctx: typer.Context) -> Result | None:
+    """Returns the status of the functions that run on the bus without a supervisor; None if there are none."""
+    from sixfold.cli import functions
+
+    settings = base.get_settings(ctx)
+    if settings.bus_url.startswith("embedded:") and not bus.log_has_owner(settings.data_dir):
+        return None
+    try:
+        async with asyncio.timeout(_BUS_WAIT_S):
+            running = await functions.read_status_from_bus(ctx)
+    except TimeoutError:
+        output.errors.print(f"running functions are not shown: the bus did not respond within {_BUS_WAIT_S:g} s")
+        return None
+    if not running:
+        return None
+    running_functions = [running[name] for name in sorted(running)]
+    no_supervisor = SystemStatus(pid=0, bus_url=settings.bus_url, gateway_url="", data_dir=str(settings.data_dir))
+    hint = "these functions report on the bus; `sixfold top` shows rates and lags"
+    return Result(
+        {**msgspec.structs.asdict(no_supervisor), "functions": running_functions},
+        [functions.render_running(running_functions), hint],
+    )
 
 
 async def _fetch_status(

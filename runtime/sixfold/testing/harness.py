@@ -351,6 +351,7 @@ class Harness:
         """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock.
 
         Time-ordered functions stay `delay_s` behind the clock, so the clock moves by the longest of these in addition.
+        After `stop`, it only moves the clock.
         """
         seconds += max((run.function.delay_s for run in self._runners if run.function.ordering == "time"), default=0.0)
         if isinstance(self.clock, simulation.VirtualClock):
@@ -360,14 +361,15 @@ class Harness:
                 "advance() needs a ManualClock; on Kafka, and with another clock, time passes by itself"
             )
             self.clock.advance(seconds)
-        await self.until_idle()
+        if not self.process.stopping.is_set():
+            await self.until_idle()
 
     async def until_idle(self, within_s: float = 30.0) -> None:
         """Returns once all records are handled, including those emitted meanwhile.
 
         Raises DeclarationError if a function's code contradicts its declaration. If a worker crashed, raises the
         worker's exception. Raises NotIdleError after `within_s` seconds of real time, or of virtual time in a
-        simulation. The wait for a retry does not count there.
+        simulation. The wait for a retry does not count there. Raises UsageError after `stop`.
         """
         deadline = asyncio.get_running_loop().time() + within_s
         while True:
@@ -377,6 +379,10 @@ class Harness:
                     run.crash = None  # injected by the test: the worker is restarted at once
                 elif (failure := run.bug or run.crash) is not None:
                     raise failure
+            if self.process.stopping.is_set():
+                raise errors.UsageError(
+                    "until_idle() expected running functions, but the harness is stopped; call harness.start() first"
+                )
             is_waiting = self._advance_to_next_due()
             if not is_waiting and await self._is_idle():
                 return

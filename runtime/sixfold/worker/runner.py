@@ -19,7 +19,7 @@ from typing import Self
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, key_by, publisher, topics, tracebacks, zones
+from sixfold import errors, key_by, platform, publisher, topics, tracebacks, zones
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, TopicSpec
 from sixfold.functions import AnyFunction
@@ -272,6 +272,7 @@ class Reporter:
         if is_unchanged and now - self._last_s < HEARTBEAT_S:
             return
         event = ProcessMetricsReported(
+            pid_namespace=platform.read_pid_namespace(),
             process=self._name,
             pid=os.getpid(),
             started_at_ms=self._started_at_ms,

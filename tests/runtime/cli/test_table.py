@@ -7,6 +7,7 @@ import json
 import pytest
 from tests.runtime.cli.commands import Sixfold, eventually, running
 
+from sixfold import platform
 from sixfold.bus.partitioner import select_partition
 
 SHOP = """
@@ -97,3 +98,32 @@ def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(six
             eventually(lambda: "300" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added")
     finally:
         sixfold.spawn("down")
+
+
+@pytest.mark.slow
+def test_status_shows_the_functions_of_a_foreground_run_until_their_process_is_killed(
+    sixfold: Sixfold, app: list[str]
+) -> None:
+    def read_status() -> dict[str, str]:
+        stdout = sixfold.run("status", "--json").stdout
+        functions = json.loads(stdout).get("functions", []) if stdout else []
+        return {function["name"]: function["status"] for function in functions}
+
+    sixfold.rewrite(SHOP)
+    publish_sales(sixfold, app, "ada")
+    with running(sixfold, *app, "run", "total", ready="assigned"):
+        eventually(lambda: read_status() == {"total": "waiting"}, "its time stands still")
+        assert "for function book" in " ".join(sixfold.run_ok("status").split())
+        with running(sixfold, *app, "run", "book", ready="assigned") as upstream:
+            eventually(lambda: read_status().get("book") == "ok", "both run")
+            upstream.kill()
+            upstream.wait()
+            if platform.read_pid_namespace():
+                assert list(read_status()) == ["total"]
+    assert "no system runs" in sixfold.run_failing("status", code=2)
+
+
+def test_status_creates_no_data_directory(sixfold: Sixfold) -> None:
+    missing = sixfold.data_dir / "missing"
+    assert "no system runs" in sixfold.run_failing("status", "--data-dir", str(missing), code=2)
+    assert not missing.exists()

@@ -80,7 +80,8 @@ class ReaderReplicas:
         await self._wait_for_transaction(log)
         restorer = self._create_restorer(group, self._store)
         ranges = await restorer.plan_ranges([log], {})
-        progress = restore.RestoreProgress(self._clock, group)
+        # A reader runs in a user's script, where the log would go to standard output.
+        progress = restore.RestoreProgress(self._clock, group, is_logged=False)
         try:
             await restorer.read(ranges, progress)
         finally:

@@ -66,7 +66,15 @@ async def read_pages(
 class RestoreProgress:
     """Tracks and logs the progress of restoring state tables from their changelog topics."""
 
-    def __init__(self, clock: clocks.Clock, group: str, *, subject: str = "tables", pause_factor: float = 0.0) -> None:
+    def __init__(
+        self,
+        clock: clocks.Clock,
+        group: str,
+        *,
+        subject: str = "tables",
+        pause_factor: float = 0.0,
+        is_logged: bool = True,
+    ) -> None:
         """Starts to track one restore. `subject` names the restored data in log messages.
 
         `pause_factor` slows the restore down: the pause after each batch is `pause_factor` times the time needed to
@@ -78,13 +86,14 @@ class RestoreProgress:
         self.rows = 0
         self._clock = clock
         self._subject = subject
+        self._is_logged = is_logged
         self._log = structlog.get_logger().bind(group=group)
         self._started_s = self._logged_s = clock.monotonic()
 
     def add_rows(self, rows: int) -> None:
         """Adds `rows` to the number of restored rows. Logs the progress at most once in `LOG_INTERVAL_S` seconds."""
         self.rows += rows
-        if self._clock.monotonic() - self._logged_s >= LOG_INTERVAL_S:
+        if self._is_logged and self._clock.monotonic() - self._logged_s >= LOG_INTERVAL_S:
             self._logged_s = self._clock.monotonic()
             offsets_left = sum(self.remaining.values())
             self._log.info(
@@ -96,7 +105,7 @@ class RestoreProgress:
 
     def finish(self) -> None:
         """Logs how many rows were restored and how long it took, if there were any."""
-        if not self.rows:
+        if not self.rows or not self._is_logged:
             return
         seconds = self._clock.monotonic() - self._started_s
         write_log = self._log.info if seconds >= LOG_INTERVAL_S else self._log.debug
