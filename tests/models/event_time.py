@@ -80,7 +80,7 @@ class UnreliableBus:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._bus, name)
-        if name in ("written_offsets", "committed", "committed_metadata"):
+        if name in ("count_partitions", "written_offsets", "committed", "committed_metadata"):
             return lambda *arguments: self._call(attribute, *arguments)
         return attribute
 
@@ -153,6 +153,7 @@ class Cluster:
             linger_s=TICK_S,
             fetch_records_max=self._rng.choice([2, 100]),
             round_s=KAFKA_ROUND_S if self._is_kafka else self._options.round_ms * TICK_S,
+            topics_s=600,  # no topic is added, and listing those of a shared Kafka is expensive
             buffer_bytes_max=self._options.buffer_bytes_max,
         )
 

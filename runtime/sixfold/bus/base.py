@@ -44,7 +44,7 @@ topic. So does the use of a consumer that is not open.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import TracebackType
 from typing import NamedTuple, Protocol, Self
 
@@ -432,6 +432,12 @@ class Bus(Protocol):
 
     async def topics(self) -> dict[str, TopicSpec]:
         """All topics by name, except internal ones of the back end."""
+
+    async def count_partitions(self, names: Collection[str]) -> dict[str, int]:
+        """Returns the current number of partitions of each named topic that exists.
+
+        Unlike `topics`, its cost on Kafka does not grow with the cluster's other topics.
+        """
 
     async def delete_topic(self, name: str) -> None:
         """Deletes a topic with its records and committed offsets. Raises UnknownTopicError."""

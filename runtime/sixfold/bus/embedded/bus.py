@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -84,6 +84,10 @@ class EmbeddedBus:
 
     async def topics(self) -> dict[str, TopicSpec]:
         return await self._topic_cache.topics()
+
+    async def count_partitions(self, names: Collection[str]) -> dict[str, int]:
+        specs = await self.topics()
+        return {name: specs[name].partitions for name in names if name in specs}
 
     async def delete_topic(self, name: str) -> None:
         await self._connection.call(protocol.DeleteTopic(name=name), protocol.Done)

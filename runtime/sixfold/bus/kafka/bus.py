@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -78,6 +78,10 @@ class KafkaBus:
 
     async def topics(self) -> dict[str, TopicSpec]:
         return dict(await self._admin.list())
+
+    async def count_partitions(self, names: Collection[str]) -> dict[str, int]:
+        descriptions = await self._admin.describe(list(names)) if names else {}
+        return {name: len(entry["partitions"]) for name, entry in descriptions.items()}
 
     async def delete_topic(self, name: str) -> None:
         await self._admin.delete(name)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
 from sixfold.bus import offset_metadata
-from sixfold.bus.base import Bus, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.topology import Topology
 
@@ -60,9 +60,9 @@ class UpstreamMonitor:
         """
         if not self._upstream:
             return
-        specs = await self._bus.topics()
+        counts = await self._count_partitions()
         for function in self._upstream:
-            partitions = _list_inputs(function, specs)
+            partitions = _list_inputs(function, counts)
             # The ends are read only now, because they must include the outputs of the functions before this one.
             ends = {} if function.ordering == "time" else await fetch_ends(self._bus, partitions)
             checks = 0
@@ -71,9 +71,16 @@ class UpstreamMonitor:
                 self._on_waiting(f"function {function.name}, {obstacle}")
                 await self._clock.sleep(self._backoff.compute_delay_s(checks))
                 if checks % CHECKS_PER_REFRESH == 0:
-                    current = set(_list_inputs(function, await self._bus.topics()))
+                    current = set(_list_inputs(function, await self._count_partitions()))
                     partitions = [partition for partition in partitions if partition in current]
                     ends = await self._lower_ends({tp: end for tp, end in ends.items() if tp in current})
+
+    async def _count_partitions(self) -> dict[str, int]:
+        """Returns the number of partitions by topic, at least for the inputs of the upstream functions."""
+        if any(function.topic_patterns for function in self._upstream):
+            return {name: spec.partitions for name, spec in (await self._bus.topics()).items()}
+        names = {name for function in self._upstream for name in (*function.topics, function.retry_topic)}
+        return await self._bus.count_partitions(sorted(names))
 
     async def _lower_ends(self, ends: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Returns `ends` without the records that were deleted since they were read. Nobody will commit those."""
@@ -97,9 +104,9 @@ class UpstreamMonitor:
         return ""
 
 
-def _list_inputs(function: AnyFunction, specs: Mapping[str, TopicSpec]) -> list[TopicPartition]:
-    topics = [topic for topic in function.resolve_sources(specs) if topic in specs]
-    return [TopicPartition(topic, n) for topic in topics for n in range(specs[topic].partitions)]
+def _list_inputs(function: AnyFunction, counts: Mapping[str, int]) -> list[TopicPartition]:
+    topics = [topic for topic in function.resolve_sources(counts) if topic in counts]
+    return [TopicPartition(topic, number) for topic in topics for number in range(counts[topic])]
 
 
 def _describe_frontier(

@@ -100,6 +100,13 @@ async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
     assert await bus.committed_metadata(names("other")) == {}
 
 
+async def test_counting_partitions_omits_a_missing_topic_and_does_not_create_it(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("a"), 2)
+    assert await bus.count_partitions([topic, names("missing")]) == {topic: 2}
+    assert names("missing") not in await bus.topics()
+    assert await bus.count_partitions([]) == {}
+
+
 async def test_written_offsets_include_every_record_that_was_stored_before(bus: Bus, names: naming.Names) -> None:
     topics = [await create_topic(bus, names(name), 2) for name in ("a", "b")]
     expected = {TopicPartition(topic, number): Offsets(0, 0) for topic in topics for number in range(2)}
