@@ -67,12 +67,13 @@ async def publish_live(bus: Bus, case: str, count: int, duration_s: float) -> No
 async def publish_history(bus: Bus, count: int) -> None:
     """Publishes purchases with their own times as origins."""
     client, purchases = publisher.Publisher(bus, source="/bench"), generate_purchases(count)
+    times = origin.HistoryTimes()
     while batch := list(itertools.islice(purchases, BATCH_RECORDS)):
         records = []
         for purchase in batch:
             moment = datetime.datetime.fromtimestamp(purchase.at_ms / 1000, datetime.UTC)
             record = await client.record(purchase)
-            header = origin.encode_time_header(moment, record.timestamp_ms or 0)
+            header = times.encode_header(moment, record.timestamp_ms or 0)
             records.append(msgspec.structs.replace(record, headers=[*record.headers, header]))
         await client.publish_records(*records)
 

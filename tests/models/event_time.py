@@ -234,7 +234,7 @@ class Cluster:
         clock = WallClock(lambda: self._start_ms + self._elapsed_ms)
         record = publisher.create_record(event, source="/producer", clock=clock, event_id=source.payload.name)
         if self._options.kind is Kind.BACKFILL:
-            header = origin.encode_time_header(moment, self._start_ms)
+            header = origin.HistoryTimes().encode_header(moment, self._start_ms)
             return msgspec.structs.replace(record, headers=[*record.headers, header])
         headers = {**dict(record.headers), "ce_time": moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ").encode()}
         timestamp_ms = self._start_ms + source.time_us // 1000
