@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 
 import pytest
 from tests.runtime.sample_events import Bill, Order, orders
@@ -53,7 +52,7 @@ def test_a_seed_repeats_all_records_with_their_ids_and_times() -> None:
 def test_what_needs_a_thread_is_rejected() -> None:
     async def scenario() -> None:
         with pytest.raises(errors.UsageError, match="bill is sync"):
-            Harness(dataclasses.replace(bill, handler=lambda order, ctx: None))
+            Harness(function(on=Order, name="bill")(lambda order, ctx: None))
         with pytest.raises(errors.UsageError, match="expected the embedded bus"):
             Harness(bill, bus="kafka://127.0.0.1:9092")
 

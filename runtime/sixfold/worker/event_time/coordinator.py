@@ -235,7 +235,7 @@ class TimeCoordinator:
         if waiting_s >= self._log_after_s:
             self._log_after_s *= 2
             self._log.warning(
-                f"time stands still: waiting for {obstacle}; check that this function runs",
+                f"time stands still: waiting for {obstacle}; if this position does not move, check that it runs",
                 action="time.waiting",
                 waiting_s=round(waiting_s),
             )
