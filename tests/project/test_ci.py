@@ -57,7 +57,7 @@ def test_a_known_vulnerability_of_a_locked_package_fails_the_checks(tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    "fails", ["make demo", "make test ", "micromamba", "make test-slow", "make simulate SEEDS=500"]
+    "fails", ["make demo", "make test ", "micromamba", "make test-slow", "make simulate-worker simulate"]
 )
 def test_a_step_that_fails_fails_the_checks(tmp_path: Path, fails: str) -> None:
     code, calls = run_ci(tmp_path, FAILS=fails)

@@ -25,8 +25,8 @@ class BusLocation:
         return self.url.startswith("kafka://")
 
 
-def open_bus(place: BusLocation) -> Bus:
-    clock = clocks.SystemClock()
+def open_bus(place: BusLocation, clock: clocks.Clock | None = None) -> Bus:
+    clock = clock or clocks.SystemClock()
     if place.is_kafka:
         from sixfold.bus.kafka import bus as kafka
         from sixfold.bus.kafka import settings as kafka_settings

@@ -229,7 +229,7 @@ async def running_system(
     catalog, clock = Catalog(capabilities, user_functions), ShiftedClock()
     listening = socket.create_server(("127.0.0.1", 0))
     url = f"http://127.0.0.1:{listening.getsockname()[1]}"
-    async with buses.open_bus(place) as bus:
+    async with buses.open_bus(place, None if place.is_kafka else clock) as bus:
         await bus.create_topics(catalog.topics)
         process = Process(name="test", data_dir=place.data_dir, registry=catalog.registry, bus=bus, clock=clock)
         app = create_app(process, (LAMBDA, *capabilities), url, functions=user_functions)

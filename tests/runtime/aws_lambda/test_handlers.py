@@ -138,13 +138,12 @@ async def test_a_handler_must_be_importable() -> None:
 
 
 @pytest.mark.parametrize("bisect", [True, False])
-async def test_bisect_isolates_the_failed_record(tmp_path: Path, bisect: bool) -> None:
+async def test_only_the_reported_record_becomes_a_dead_letter(tmp_path: Path, bisect: bool) -> None:
     batch = Batch(size=8, window_s=1, bisect=bisect)
     function = lambda_function(lambda_app.handler, topics=["orders"], batch=batch, retry=QUICK)
     letters = await run_to_dead_letters(function, *(order(-n if n == 3 else n, tmp_path / "out") for n in range(8)))
-    behind = [] if bisect else [(n, "BehindFailureError") for n in range(4, 8)]
     failures = [(letter.offset, letter.error_type.rpartition(".")[2]) for letter in letters]
-    assert failures == [(3, "ReportedFailureError"), *behind]
+    assert failures == [(3, "ReportedFailureError")]
     assert {json.loads(line)["n"] for line in (tmp_path / "out").read_text().splitlines()} == {0, 1, 2, -3, 4, 5, 6, 7}
 
 

@@ -21,6 +21,7 @@ import structlog
 
 from sixfold import bus
 from sixfold.cli import main
+from sixfold.clock import Clock
 from sixfold.telemetry import logs
 from sixfold_functions.root_key import root_key
 from sixfold_functions.root_key.seals import key_file, seal
@@ -116,10 +117,12 @@ class Sixfold:
         assert "Traceback" not in result.stderr
         return result.stderr
 
-    def create_topics(self, *topics: bus.TopicSpec, records: Sequence[bus.NewRecord] = ()) -> None:
+    def create_topics(
+        self, *topics: bus.TopicSpec, records: Sequence[bus.NewRecord] = (), clock: Clock | None = None
+    ) -> None:
 
         async def work() -> None:
-            async with bus.open_bus("embedded:", data_dir=self.data_dir) as event_bus:
+            async with bus.open_bus("embedded:", data_dir=self.data_dir, clock=clock) as event_bus:
                 await event_bus.create_topics(topics)
                 await event_bus.publish(records)
 

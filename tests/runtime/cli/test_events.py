@@ -22,6 +22,7 @@ from tests.support import buses
 from sixfold import Event, bus
 from sixfold.cli import main, output, publish
 from sixfold.files import system_file
+from sixfold.testing import ManualClock
 from sixfold.worker import dead_letters
 
 
@@ -105,7 +106,7 @@ def test_an_undecodable_record_is_shown_as_bytes(sixfold: Sixfold) -> None:
         bus.NewRecord("odd", b"\x00\x00\x00\x00\x01", headers=[("ce_type", b"git.pushed"), ("ce_id", b"\xff")]),
         bus.NewRecord("odd", b"\xff", headers=[("ce_type", b"no.such\x1b]0;x\x07")]),
     ]
-    sixfold.create_topics(bus.TopicSpec(name="odd", partitions=1), records=odd)
+    sixfold.create_topics(bus.TopicSpec(name="odd", partitions=1), records=odd, clock=ManualClock(1415811600 * 10**3))
     events = read_events(sixfold, "odd")
     assert ["data_base64" in event for event in events] == [True, False, True, True]
     assert ["tombstone" in event for event in events] == [False, True, False, False]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import operator
 import random
-from typing import Any, get_args
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -118,7 +118,7 @@ def record(number: int, offset: int, key: bytes | None = None) -> Record:
 
 @given(
     keys=st.lists(st.tuples(st.integers(0, 2), st.sampled_from([b"a", b"b", b"c", b"d", None])), max_size=80),
-    ordering=st.sampled_from(get_args(Ordering)),
+    ordering=st.sampled_from(["partition", "key", "none"]),
     concurrency=st.integers(1, 4),
     seed=st.integers(),
 )

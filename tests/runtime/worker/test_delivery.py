@@ -179,7 +179,7 @@ async def test_a_redrive_affects_only_the_failed_function() -> None:
         await harness.until_idle()
         assert sorted(shop.positions) == before
         assert await read_billed_numbers(harness) == sorted(other) == list(range(10))
-        assert await harness.table(shop.bill, "sums")
+        assert await harness.table_rows(shop.bill, "sums")
 
 
 async def test_functions_that_share_a_dead_letter_topic_get_only_their_own() -> None:
