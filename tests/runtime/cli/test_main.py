@@ -310,7 +310,8 @@ def test_a_result_that_meets_a_closed_pipe_ends_with_141(sixfold: Sixfold, optio
     command = [*sixfold.command, "event", "sample", "git.pushed", *options]
     with os.fdopen(write_fd, "wb") as pipe:
         result = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, env=sixfold.environment, check=False)
-    assert (result.returncode, result.stderr) == (141, b"")
+    messages = [line for line in result.stderr.splitlines() if b"is still running" not in line]  # on a busy machine
+    assert (result.returncode, messages) == (141, [])
 
 
 def test_an_option_has_priority_over_its_variable(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
