@@ -40,6 +40,8 @@ RESULTS: dict[str, type[Event]] = {"pairs": app.Sold, "joins": app.Invoice}
 KILL_INTERVAL_S = 4.0
 SILENCE_S = 120.0
 """Results count as missing if no function commits anything for this long. Kafka waits 45 s for a killed member."""
+READING_S = 200e-6
+"""Further silence for each event, because a time-ordered function reads its whole backlog before it commits."""
 
 
 def list_descendants(pid: int) -> list[int]:
@@ -148,7 +150,7 @@ class Case:
         offsets: object = None
         progress_s = time.monotonic()
         async with self._bus.assign(partitions) as consumer:
-            while len(results) < count and time.monotonic() - progress_s < SILENCE_S:
+            while len(results) < count and time.monotonic() - progress_s < SILENCE_S + self._count * READING_S:
                 await asyncio.sleep(0.5)
                 async for records in reader.read_to_end(consumer, await reader.end_offsets(self._bus, partitions)):
                     for record in records:
