@@ -248,6 +248,8 @@ class Cluster:
                 if failure := run.bug or (None if _is_injected(run.crash) else run.crash):
                     raise failure
             if loop.time() > deadline_s:
+                for worker in filter(None, (run.worker for run in self._runners)):
+                    worker.update_gauges()
                 waits = {run.function.name: run.counters.waiting_for for run in self._runners}
                 raise AssertionError(f"{difference}\n{self._options}\nwaiting for: {waits}")
             await asyncio.sleep(POLL_TICKS * self._tick_s)

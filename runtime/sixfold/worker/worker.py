@@ -390,6 +390,7 @@ class Worker:
         """Updates the worker's gauge metrics: running handlers, circuit breaker, standby lag and pending retries."""
         self.counters.running = self._dispatcher.running
         self.counters.breaker = self._dispatcher.breaker
+        self.counters.waiting_for = "" if self._time is None else self._time.describe_wait()
         self.counters.standby_lag = self._consumer.standby_lag
         self.counters.retrying = self._dispatcher.retrying + len(self._timer_service.list_retry_times_s())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+from collections.abc import Iterable
 
 import pytest
 
@@ -11,7 +12,7 @@ from sixfold import ALL, Context, function
 from sixfold.bus.base import State, TopicPartition, TopicSpec
 from sixfold.state.expiry import Expiry
 from sixfold.testing import Harness, simulation
-from sixfold.worker.event_time import partition
+from sixfold.worker.event_time import partition, rounds
 from sixfold.worker.settings import DEFAULT
 from sixfold.worker.worker import Worker
 from sixfold_events import Event
@@ -195,5 +196,22 @@ def test_moving_back_one_topic_repeats_only_its_records() -> None:
             await asyncio.sleep(5)
             await move_offset(harness, "faults.checked", 0)
             assert [event.sensor for event in await harness.emitted(Logged)] == ["checked", "alarm", "checked"]
+
+    simulation.run(run())
+
+
+def test_a_function_that_cannot_read_its_input_to_the_end_names_the_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fetch_hidden_ends(bus: object, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+        return dict.fromkeys(partitions, 3)  # as with an open transaction on Kafka
+
+    monkeypatch.setattr(rounds, "fetch_ends", fetch_hidden_ends)
+
+    async def run() -> None:
+        async with Harness(log, topics=SINGLE_PARTITIONS, limits=DEFAULT) as harness:
+            await harness.publish(Alarm(sensor="b"), *[Checked(sensor="a")] * 3)
+            await asyncio.sleep(10)
+            worker = harness.worker(log)
+            worker.update_gauges()
+            assert worker.counters.waiting_for == "its input faults.alarm:0, which it has read up to offset 1 of 3"
 
     simulation.run(run())

@@ -78,6 +78,10 @@ class TimeCoordinator:
         self._active_s = bus_clock.monotonic()
         """When records were last released."""
         self._round_started_s = bus_clock.monotonic()
+        self._obstacle = ""
+        """The upstream function and partition for which time stands still."""
+        self._reading_since_s: dict[int, float] = {}
+        """When each partition number got its last round."""
         self._log_after_s = WAITING_REPORT_S
         self._straggler_logged_s = -STRAGGLER_LOG_INTERVAL_S
 
@@ -150,6 +154,23 @@ class TimeCoordinator:
                 return True
         return False
 
+    def describe_wait(self) -> str:
+        """Returns what time has been waiting for; empty if it advances.
+
+        This can be an upstream function, or the function's own input: a long backlog, or an open transaction.
+        """
+        if self._obstacle:
+            return self._obstacle
+        now_s = self._bus_clock.monotonic()
+        for number, sequencer in self._sequencers.items():
+            is_slow = now_s - self._reading_since_s.get(number, now_s) >= WAITING_REPORT_S
+            if sequencer.round is None or sequencer.backlog_records or not is_slow:
+                continue
+            for partition in filter(sequencer.is_reading, sequencer.partitions.values()):
+                position = f"offset {partition.next_offset} of {sequencer.round.ends[partition.tp]}"
+                return f"its input {partition.tp.topic}:{number}, which it has read up to {position}"
+        return ""
+
     def list_due_times_s(self) -> list[float]:
         """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
         mark_ms, now_s = self._read_mark_ms(), self._process.clock.monotonic()
@@ -213,9 +234,9 @@ class TimeCoordinator:
     async def _wait_for_upstream(self, mark_ms: int) -> None:
         self._round_started_s = self._bus_clock.monotonic()
         await self._upstream.wait_for(mark_ms)
-        if self._counters.waiting_for:
+        if self._obstacle:
             self._log.info("time advances again", action="time.resumed")
-        self._counters.waiting_for, self._log_after_s = "", WAITING_REPORT_S
+        self._obstacle, self._log_after_s = "", WAITING_REPORT_S
 
     async def _run_round(self, mark_ms: int) -> None:
         """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
@@ -226,12 +247,13 @@ class TimeCoordinator:
         for sequencer in sequencers:
             if sequencer.round is None and all(partition.tp in ends for partition in sequencer.partitions.values()):
                 sequencer.round = Round(mark_ms, ends)
+                self._reading_since_s[sequencer.state.number] = self._bus_clock.monotonic()
         self.wake()
 
     def _report_waiting(self, obstacle: str) -> None:
         waiting_s = self._bus_clock.monotonic() - self._round_started_s
         if waiting_s >= WAITING_REPORT_S:
-            self._counters.waiting_for = obstacle
+            self._obstacle = obstacle
         if waiting_s >= self._log_after_s:
             self._log_after_s *= 2
             self._log.warning(
