@@ -127,8 +127,8 @@ def test_a_value_comes_back_unchanged_or_is_rejected(own: Typed, other: Typed, d
             read = codec.decode(codec.encode(value))
         except RowValueError:
             continue
-        is_widened = codec.value_type is not Any and read == value and ".0" in repr(read)  # an int as a float
-        assert describe(read) == describe(value) or is_widened
+        is_widened = codec.value_type is not Any and ".0" in repr(read)  # an int as a float
+        assert describe(read) == describe(value) or (is_widened and read == value)  # `==` raises for a signaling NaN
 
 
 @pytest.mark.parametrize(
