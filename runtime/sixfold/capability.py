@@ -109,6 +109,8 @@ class Capability:
     checks: Mapping[str, str] = field(default_factory=dict)
     """Checks of `sixfold doctor` by name: `module:attribute` of `def problems(data_dir: Path) -> Iterable[Problem]`. A
     check changes nothing, and works whether a system runs or not. An error that it raises counts as a fault."""
+    state_files: tuple[str, ...] = ()
+    """`module:attribute` of each `sixfold.files.state_file.StateFile`. `sixfold doctor --deep` reads their files."""
     formats: tuple[Format, ...] = ()
     """Formats of the data that it stores."""
     in_every_zone: bool = False
