@@ -54,9 +54,17 @@ def _bus(bus: Any) -> str:
 
 
 def _handled(call: Call, per_s: float, lab: Any, side: str, work: Any, **_: Any) -> Work | None:
-    keys = {"noop": "noop_vs_*", "batch": "batch_vs_*", "keyed": "keyed_io_vs_*", "transform": "eos_per_s"}
+    keys = {
+        "noop": "noop_vs_*",
+        "two_topics": "two_topics_vs_one",
+        "batch": "batch_vs_*",
+        "keyed": "keyed_io_vs_*",
+        "transform": "eos_per_s",
+    }
+    if side != "ours" or work.mode not in keys:
+        return None
     count = work.count - work.warm
-    return call.last(keys[work.mode], count, count / per_s) if side == "ours" else None
+    return call.last(keys[work.mode], count, count / per_s)
 
 
 def _published(call: Call, per_s: float, lab: Any, side: str, mode: str) -> Work | None:
