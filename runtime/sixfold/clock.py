@@ -10,9 +10,9 @@ import asyncio
 import datetime
 import time
 import weakref
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
-from sixfold import errors
+from sixfold import errors, platform
 
 _EXAMPLE = "2026-11-25T12:00:03Z"
 
@@ -37,6 +37,14 @@ def parse_ms(text: str) -> int:
     return since_epoch // datetime.timedelta(milliseconds=1)
 
 
+class BootTime(NamedTuple):
+    """A reading of the clock that cannot be set, and that keeps running while the machine is suspended."""
+
+    boot_id: str
+    """Changes with each start of the machine. Readings can be compared only if it is the same."""
+    seconds: float
+
+
 class Clock(Protocol):
     """Reads the time and waits."""
 
@@ -45,6 +53,9 @@ class Clock(Protocol):
 
     def monotonic(self) -> float:
         """Seconds since an arbitrary start; never decreases. For intervals and deadlines."""
+
+    def boot_time(self) -> BootTime:
+        """Time since the start of the machine. All its processes read the same. See `clock_guard.py`."""
 
     async def sleep(self, seconds: float) -> None:
         """Returns after `seconds` have passed on this clock."""
@@ -58,6 +69,9 @@ class SystemClock:
 
     monotonic = staticmethod(time.monotonic)  # a method would double the cost, and workers call it for each record
 
+    def boot_time(self) -> BootTime:
+        return BootTime(platform.find_boot_id(), time.clock_gettime(platform.BOOT_TIME_CLOCK))
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
@@ -67,6 +81,8 @@ def now_ms(clock: Clock) -> int:
     return int(clock.now() * 1000)
 
 
+STEP_CHECK_S = 3.0
+"""Longest sleep of a task that waits for a wall-clock time. The clock may be set, or the machine suspended."""
 STEP_BACK_US_MAX = 10_000_000
 """If a clock is set back by more than this, the times of events follow it. Otherwise they would lie in the future."""
 

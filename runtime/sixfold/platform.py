@@ -32,6 +32,9 @@ if TYPE_CHECKING:
 SOCKET_PATH_BYTES_MAX = 100
 """Longest path that is used as the address of a Unix socket. `sun_path` has 104 bytes on macOS and 108 on Linux."""
 
+BOOT_TIME_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""The clock that counts from the start of the machine, including suspend. On macOS, CLOCK_MONOTONIC does that."""
+
 _PARENT_POLL_S = 0.2
 _DESCRIPTORS_MAX = 65536
 
@@ -432,6 +435,22 @@ def read_boot_id() -> bytes:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes()
     except OSError as error:
         raise _needs_linux_error("detecting a reboot", "/proc/sys") from error
+
+
+@functools.cache
+def find_boot_id() -> str:
+    """Returns an id that changes with each start of the machine; empty if the system has none."""
+    with contextlib.suppress(UnsupportedPlatformError):
+        return read_boot_id().decode().strip()
+    if (sysctlbyname := _load_libc_function("sysctlbyname")) is None:
+        return ""
+    import ctypes
+
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(len(value))
+    with contextlib.suppress(OSError):
+        sysctlbyname(b"kern.bootsessionuuid", value, ctypes.byref(size), None, 0)
+    return value.value.decode()
 
 
 def read_pid_namespace() -> str:

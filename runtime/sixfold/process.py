@@ -7,6 +7,7 @@ store) at first use and closes them at the end.
 from __future__ import annotations
 
 import asyncio
+import functools
 import gc
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -18,6 +19,7 @@ from sixfold import clock as clocks
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus
 from sixfold.bus.reader import TopicView
+from sixfold.clock_guard import ClockGuard
 from sixfold.errors import SixfoldError
 from sixfold.files.content_store import DirectoryObjects
 from sixfold.telemetry import tracing
@@ -91,6 +93,11 @@ class Process:
 
     def __post_init__(self) -> None:
         self.resources = Resources(self)
+
+    @functools.cached_property
+    def clock_guard(self) -> ClockGuard:
+        """Tells how much time has certainly passed. Ask it before deleting anything by age."""
+        return ClockGuard(self.data_dir, self.clock)
 
     @property
     def bus_url(self) -> str:

@@ -28,6 +28,7 @@ from sixfold import clock as clocks
 from sixfold import origin, publisher
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, TopicSpec
+from sixfold.clock import BootTime
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.testing import simulation
@@ -59,6 +60,9 @@ class WallClock:
 
     def monotonic(self) -> float:
         return asyncio.get_running_loop().time()
+
+    def boot_time(self) -> BootTime:
+        return BootTime("test", self.monotonic())
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from sixfold.backoff import EQUAL_JITTER, FULL_JITTER, Backoff
+from sixfold.clock import BootTime
 from sixfold.process import Process, run_with_restarts
 from sixfold_events.type_registry import TypeRegistry
 
@@ -25,6 +26,9 @@ class RecordingClock:
 
     def monotonic(self) -> float:
         return self.now_s
+
+    def boot_time(self) -> BootTime:
+        return BootTime("test", self.monotonic())
 
     async def sleep(self, seconds: float) -> None:
         self.sleeps_s.append(seconds)

@@ -8,6 +8,7 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
+from sixfold.clock import BootTime
 from sixfold_functions.volume.encryption.file_cipher import DataKey
 from sixfold_functions.volume.encryption.keyring import Keyring
 
@@ -247,6 +248,9 @@ class StillClock:
 
     def monotonic(self) -> float:
         return self.now()
+
+    def boot_time(self) -> BootTime:
+        return BootTime("test", self.monotonic())
 
     async def sleep(self, seconds: float) -> None:
         raise AssertionError("nothing sleeps in a world without a loop")

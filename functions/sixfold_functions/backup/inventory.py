@@ -14,7 +14,7 @@ _EXCLUDED = re.compile(
       bus | kms | volume | backups | volume-[^/]*
     # belong to one machine or one run
     | backup | run | logs | members | handling | tables | restoring | lost\+found | [^/]*\.log
-    | \.?(system|gateway)\.json[^/]* | deploy/(instances|balancers) | pipeline/(scratch|caches)
+    | \.?(system|gateway|clock)\.json[^/]* | deploy/(instances|balancers) | pipeline/(scratch|caches)
     | pipeline/builds/[^/]+/(?!(log|tests\.json|result\.json)$)[^/]+
     # a database is rebuilt from its volume
     | mysql

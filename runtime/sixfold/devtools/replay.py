@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, publisher
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.devtools import dry_run, recording
@@ -53,6 +54,9 @@ class RecordClock:
 
     def monotonic(self) -> float:
         return self._now_s
+
+    def boot_time(self) -> clocks.BootTime:
+        return clocks.BootTime("replay", self._now_s)
 
     async def sleep(self, seconds: float) -> None:
         """Advances the clock without waiting."""

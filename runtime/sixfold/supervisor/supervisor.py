@@ -16,7 +16,7 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, credentials, errors
+from sixfold import bus, clock_guard, credentials, errors
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
 from sixfold.files import system_file
@@ -104,6 +104,9 @@ class Supervisor:
             self._bus = await stack.enter_async_context(self._open_bus())
             formats.record(data_dir)
             credentials.bootstrap(data_dir)
+            guard = clock_guard.ClockGuard(data_dir, self._clock)
+            stack.callback(guard.save)
+            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(guard.run()))
             self._listen = listen
             await self.plan()
             system_file.write(data_dir, self._describe_system())

@@ -108,11 +108,13 @@ class UnexpectedDeadLetterError(errors.SixfoldError, AssertionError):
 
 
 class ManualClock:
-    """A clock for tests that moves only when its method `advance` is called. It starts on 12 November 2014."""
+    """A clock for tests that moves only when the test moves it. It starts on 12 November 2014."""
 
     def __init__(self, now_s: float = simulation.START_S) -> None:
         self._started_s = now_s
         self._passed_s = 0.0
+        self._boots = 0
+        self._boot_offset_s = 0.0
         self._sleepers: list[tuple[float, asyncio.Future[None]]] = []
 
     def now(self) -> float:
@@ -120,6 +122,9 @@ class ManualClock:
 
     def monotonic(self) -> float:
         return self._passed_s
+
+    def boot_time(self) -> clocks.BootTime:
+        return clocks.BootTime(f"manual-{self._boots}", self._passed_s + self._boot_offset_s)
 
     async def sleep(self, seconds: float) -> None:
         if seconds <= 0:
@@ -138,6 +143,21 @@ class ManualClock:
         for due_s, sleeper in self._sleepers:
             if due_s <= self._passed_s + _ROUNDING_S and not sleeper.done():
                 sleeper.set_result(None)
+
+    def step(self, seconds: float) -> None:
+        """Sets the wall clock forward, or back if `seconds` is negative. No time passes."""
+        self._started_s += seconds
+
+    def suspend(self, seconds: float) -> None:
+        """Lets `seconds` pass as on a suspended machine: the monotonic clock stands still, and no sleep ends."""
+        self._started_s += seconds
+        self._boot_offset_s += seconds
+
+    def reboot(self, downtime_s: float) -> None:
+        """Lets `downtime_s` pass as on a machine that is switched off: the boot-time clock starts again."""
+        self._started_s += downtime_s
+        self._boots += 1
+        self._boot_offset_s = -self._passed_s
 
 
 class Harness:
@@ -235,6 +255,7 @@ class Harness:
 
     async def __aenter__(self) -> Self:
         await self.bus.__aenter__()
+        self.process.clock_guard.observe()
         if self._is_shared and (used_topics := await self._used_topics()):
             await self._close()
             raise errors.UsageError(

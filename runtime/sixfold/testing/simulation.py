@@ -136,8 +136,15 @@ class VirtualClock:
     def monotonic(self) -> float:
         return self._loop.time()
 
+    def boot_time(self) -> clocks.BootTime:
+        return clocks.BootTime("simulation", self._loop.time())
+
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    def step(self, seconds: float) -> None:
+        """Sets the wall clock forward, or back if `seconds` is negative. No time passes."""
+        self._start_s += seconds
 
 
 def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:

@@ -70,6 +70,9 @@ class ShiftedClock(clocks.SystemClock):
     def monotonic(self) -> float:
         return super().monotonic() + self.ahead_s
 
+    def boot_time(self) -> clocks.BootTime:
+        return clocks.BootTime("test", self.monotonic())
+
 
 class _Server(uvicorn.Server):
     @contextlib.contextmanager

@@ -13,6 +13,7 @@ from tests.support.waiting import eventually
 
 from sixfold import zones
 from sixfold.bus.base import BusUnavailableError, NewRecord
+from sixfold.clock import BootTime
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import WRITER_SILENT_S
@@ -33,6 +34,9 @@ async def test_a_standby_waits_for_silence_on_a_bus_that_responds(
                 return self.now_s
 
             monotonic = now
+
+            def boot_time(self) -> BootTime:
+                return BootTime("test", self.now_s)
 
             async def sleep(self, seconds: float) -> None:
                 self.now_s += seconds
