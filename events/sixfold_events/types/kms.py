@@ -204,3 +204,12 @@ class AuditCheckpointed(Event, topic="kms.audit.checkpoints", key="chain"):
     note: str
     """C2SP signed note of a checkpoint: origin, size and root, and an Ed25519 signature."""
     signed_at_ms: int
+
+
+class AuditArchiveChanged(Event, topic="kms.audit.archive", key="state"):
+    """The newest segment of the audit trail's archive that was written, or that the operator has removed."""
+
+    state: str
+    """`archived` or `expired`."""
+    note: str
+    """C2SP signed note with the segment's header."""

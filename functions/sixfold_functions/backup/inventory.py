@@ -26,7 +26,7 @@ _EXCLUDED = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _IMMUTABLE = re.compile(r"artifacts/.*|git/[^/]+/objects/([0-9a-f]{2}/.*|pack/pack-[0-9a-f]+\.(pack|idx))")
-_RENAMES_ONLY = re.compile(r"artifacts(/.*)?|git/[^/]+/(objects|refs)(/.*)?|pipeline/builds/[^/]+")
+_RENAMES_ONLY = re.compile(r"audit|artifacts(/.*)?|git/[^/]+/(objects|refs)(/.*)?|pipeline/builds/[^/]+")
 _REPACKED = re.compile(r"git|git/[^/]+/objects")
 _BUILD = re.compile(r"pipeline/builds/[^/]+")
 _REPOSITORY = re.compile(r"git/[^/]+\.git")

@@ -19,7 +19,7 @@ capability = Capability(
     field_keys="sixfold_functions.kms.field_encryption:open_keys",
     field_topics=("kms.requests", "kms.replies"),
     in_every_zone=True,
-    home_only=("kms.maintenance",),
+    home_only=("kms.maintenance", "kms.archive"),
 )
 
 audit = Capability(

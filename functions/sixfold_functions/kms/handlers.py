@@ -17,6 +17,7 @@ from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded, RoleDefined
 from sixfold_events.types.kms import (
     AliasChanged,
+    AuditArchiveChanged,
     AuditCheckpointed,
     AuditRecordAppended,
     AuditRecordsAppended,
@@ -29,17 +30,20 @@ from sixfold_events.types.kms import (
 )
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.kms import aws_json, epochs, maintenance, serving, signed_requests, uncommitted_changes
-from sixfold_functions.kms.audit import chains, entries, records, trees
+from sixfold_functions.kms.audit import archiver, chains, checkpoints, entries, records, trees
 from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
 from sixfold_functions.kms.operations import last_usage
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
 from sixfold_functions.root_key.root_key import RootKeyError
+from sixfold_functions.root_key.vault import open_vault
 
 USES_MAX = 100
 """Maximum number of events in a batch of `kms.record-uses`. Each event can contain about a hundred calls."""
 USES_WINDOW_S = 0.05
 """How long to wait for a full batch. Short, so that `sixfold audit tail` shows calls immediately."""
+SEGMENTS_MAX = 200
+"""Maximum number of segments that `kms.archive` writes in a minute: two million calls."""
 
 
 @function(
@@ -136,7 +140,7 @@ async def record_uses(uses: list[KmsCallsRecorded], ctx: BatchContext) -> None:
 
 
 @function(
-    name="kms.checkpoint",
+    name=archiver.CHECKPOINT_GROUP,
     on=(AuditRecordAppended, AuditRecordsAppended),
     emits=(AuditCheckpointed, KeyUsed),
     batch=Batch(size=1000, window_s=60.0),
@@ -156,6 +160,30 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     for event_index, key_used in last_usage.find_last_uses(audit_entries).values():
         ctx[event_index].emit(key_used)
     await trees.sign(grown_trees, ctx)
+
+
+@function(
+    name="kms.archive",
+    every="* * * * *",
+    emits=(AuditArchiveChanged,),
+    reads=(AuditRecordAppended, AuditCheckpointed, AuditArchiveChanged),
+    timeout_s=600,
+)
+async def archive(tick: ScheduleFired, ctx: Context) -> None:
+    """Every minute, moves signed entries of the audit trail from the topic into compressed files.
+
+    Does nothing while the root key is not available, because each file is signed.
+    """
+    vault = await ctx.resource(open_vault)
+    try:
+        signer = checkpoints.derive_signer(vault.root)
+    except RootKeyError:
+        return
+    for _ in range(SEGMENTS_MAX):
+        header = await archiver.archive_next(ctx.process, signer)
+        if header is None:
+            return
+        ctx.log.info("archived a segment of the audit trail", action="kms.archive.written", segment=header.number)
 
 
 @service(name="kms.sync", bus=False, outside_home=True)

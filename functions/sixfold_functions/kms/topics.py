@@ -17,7 +17,8 @@ topics = (
     TopicSpec(name="kms.calls", partitions=1),
     # One partition, so that all readers see the changes in the same order.
     TopicSpec(name="kms.keys", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
-    # Never compacted or deleted, because this is the audit trail.
+    # Never deleted by age. The function `kms.archive` deletes records after it has archived them.
     TopicSpec(name="kms.audit", partitions=1, retention_ms=None),
     TopicSpec(name="kms.audit.checkpoints", partitions=1, retention_ms=None),
+    TopicSpec(name="kms.audit.archive", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None),
 )

@@ -442,6 +442,13 @@ class Bus(Protocol):
     async def delete_topic(self, name: str) -> None:
         """Deletes a topic with its records and committed offsets. Raises UnknownTopicError."""
 
+    async def delete_records(self, partition: TopicPartition, before: int) -> None:
+        """Deletes the records below the offset `before`, as retention does. Later records keep their offsets.
+
+        The embedded bus keeps records that were stored in one batch with a record that stays. Raises UnknownTopicError,
+        and UsageError if the topic is compacted or `before` is beyond the end.
+        """
+
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         """Stores records durably, in the given order within each partition."""
 

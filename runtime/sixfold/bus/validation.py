@@ -94,6 +94,14 @@ def check_offset(partition: TopicPartition, offset: int) -> None:
         raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {offset}, expected 0 or more")
 
 
+def check_deletion(partition: TopicPartition, before: int, end: int, *, is_compacted: bool) -> None:
+    """Raises UsageError unless the records below `before` can be deleted from a partition that ends at `end`."""
+    if is_compacted:
+        raise errors.UsageError(f"topic {partition.topic!r} is compacted; delete a key with a tombstone instead")
+    if not 0 <= before <= end:
+        raise errors.UsageError(f"{partition.topic}:{partition.partition}: offset {before}, expected 0 to {end}")
+
+
 def check_commit(
     state: State,
     offsets: Mapping[TopicPartition, int],

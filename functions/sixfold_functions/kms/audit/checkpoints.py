@@ -12,7 +12,7 @@ import base64
 import binascii
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from cryptography.exceptions import InvalidSignature
@@ -194,6 +194,8 @@ class VerificationReport(NamedTuple):
 
     problems: tuple[Problem, ...]
     covered: dict[str, int]
+    trees: dict[str, merkle.Frontier]
+    """The tree of each chain after the last entry."""
 
 
 def derive_signer(root: RootKey) -> Signer:
@@ -227,6 +229,19 @@ def open_checkpoint(note: str, verifiers: Sequence[Verifier]) -> VerifiedCheckpo
     return VerifiedCheckpoint(checkpoint.origin.removeprefix(prefix), checkpoint)
 
 
+def filter_verified(
+    events: Iterable[AuditCheckpointed], verifiers: Sequence[Verifier]
+) -> list[tuple[str, VerifiedCheckpoint]]:
+    """Returns the checkpoints that have a valid signature, each with its note. Skips the others, which `check` reports."""
+    verified = []
+    for event in events:
+        try:
+            verified.append((event.note, open_checkpoint(event.note, verifiers)))
+        except NoteError:
+            continue
+    return verified
+
+
 def group_by_chain(entries: Iterable[AuditRecordAppended]) -> dict[str, list[AuditRecordAppended]]:
     """Groups audit entries by chain, which is the topic partition that they come from.
 
@@ -248,11 +263,13 @@ def check(
     events: Iterable[AuditCheckpointed] | None,
     verifiers: Sequence[Verifier],
     saved: Sequence[VerifiedCheckpoint] = (),
+    start: Mapping[str, merkle.Frontier] | None = None,
 ) -> VerificationReport:
     """Verifies that audit entries match their signed checkpoints.
 
     `events` has the checkpoints from the system's topic, or is None if they are not available. `saved` has checkpoints
     that were stored outside of the system. The result lists the problems, each with its chain and an entry number.
+    `start` has the trees of earlier entries. Checkpoints that end before these are not compared.
     """
     problems: list[Problem] = []
     logged: dict[str, list[Checkpoint]] = {}
@@ -265,15 +282,16 @@ def check(
         except NoteError as error:
             problems.append(Problem(event.chain, event.size, f"checkpoint of {event.size} entries: {error}"))
     covered: dict[str, int] = {}
+    trees = dict(start or {})
     entries_by_chain = group_by_chain(entries)
     saved_by_chain: dict[str, list[Checkpoint]] = {}
     for chain, checkpoint in saved:
         saved_by_chain.setdefault(chain, []).append(checkpoint)
     for chain in sorted({*entries_by_chain, *logged, *saved_by_chain}):
-        chain_entries = entries_by_chain.get(chain, [])
+        chain_entries, tree = entries_by_chain.get(chain, []), trees.get(chain, merkle.EMPTY)
         problems += [
             Problem(chain, number, "changed: its fields differ from its record")
-            for number, entry in enumerate(chain_entries, 1)
+            for number, entry in enumerate(chain_entries, tree.size + 1)
             if not is_consistent(entry)
         ]
         newest = max((checkpoint.size for checkpoint in logged.get(chain, ())), default=0)
@@ -286,37 +304,46 @@ def check(
                     f"older: the newest checkpoint in the topic has {newest} entries, but the saved one has {saved_size}",
                 )
             )
-        matched_count, problem = _compare(
-            chain, chain_entries, [*logged.get(chain, ()), *saved_by_chain.get(chain, ())]
-        )
-        covered[chain] = matched_count
-        problems += [problem] if problem else []
-    return VerificationReport(tuple(problems), covered)
+        comparison = compare(chain, chain_entries, [*logged.get(chain, ()), *saved_by_chain.get(chain, ())], tree)
+        covered[chain], trees[chain] = comparison.matched_count, comparison.tree
+        problems += [comparison.problem] if comparison.problem else []
+    return VerificationReport(tuple(problems), covered, trees)
 
 
-def _compare(
-    chain: str, entries: Sequence[AuditRecordAppended], checkpoints: Sequence[Checkpoint]
-) -> tuple[int, Problem | None]:
-    """Compares the audit entries of one Merkle tree with its checkpoints.
+class Comparison(NamedTuple):
+    """The result of comparing the entries of one chain with its checkpoints."""
 
-    Returns how many entries match, and the first problem or None.
-    """
-    tree, matched_count = merkle.Frontier(), 0
+    matched_count: int
+    problem: Problem | None
+    """The first problem."""
+    tree: merkle.Frontier
+    """The tree after the last entry."""
+
+
+def compare(
+    chain: str, entries: Sequence[AuditRecordAppended], checkpoints: Sequence[Checkpoint], start: merkle.Frontier
+) -> Comparison:
+    """Compares the audit entries of one Merkle tree with its checkpoints. `start` is the tree of the earlier entries."""
+    tree, matched_size, problem = start, start.size, None
+    size = start.size + len(entries)
     for checkpoint in sorted(checkpoints, key=lambda checkpoint: checkpoint.size):
-        if checkpoint.size > len(entries):
-            return matched_count, Problem(
-                chain,
-                len(entries) + 1,
-                f"missing: a checkpoint was signed for {checkpoint.size} entries, but the trail has {len(entries)}",
-            )
-        for entry in entries[tree.size : checkpoint.size]:
-            tree = tree.add(hash_leaf(entry))
+        if checkpoint.size < start.size:
+            continue
+        if checkpoint.size > size:
+            message = f"missing: a checkpoint was signed for {checkpoint.size} entries, but the trail has {size}"
+            problem = Problem(chain, size + 1, message)
+            break
+        tree = _add_entries(tree, entries[tree.size - start.size : checkpoint.size - start.size])
         if tree.root != checkpoint.root:
-            first = min(matched_count + 1, checkpoint.size)
-            return matched_count, Problem(
-                chain,
-                first,
-                f"rewritten: entries {first} to {checkpoint.size} do not match a signed checkpoint",
-            )
-        matched_count = checkpoint.size
-    return matched_count, None
+            first = min(matched_size + 1, checkpoint.size)
+            message = f"rewritten: entries {first} to {checkpoint.size} do not match a signed checkpoint"
+            problem = Problem(chain, first, message)
+            break
+        matched_size = checkpoint.size
+    return Comparison(matched_size - start.size, problem, _add_entries(tree, entries[tree.size - start.size :]))
+
+
+def _add_entries(tree: merkle.Frontier, entries: Iterable[AuditRecordAppended]) -> merkle.Frontier:
+    for entry in entries:
+        tree = tree.add(hash_leaf(entry))
+    return tree

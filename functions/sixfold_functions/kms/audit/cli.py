@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
+import datetime
 import json
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import typer
 from rich import progress
@@ -16,24 +18,28 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.cli import base, output
-from sixfold.cli.command import Result, Verbatim, command
+from sixfold.cli.command import Result, Verbatim, command, table
+from sixfold.process import Process
 from sixfold.waits import Wait
-from sixfold_events import Event
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
-from sixfold_functions.kms.audit import entries, proofs
+from sixfold_functions.kms.audit import archiver, entries, proofs
+from sixfold_functions.kms.audit import trail as trails
 from sixfold_functions.kms.audit.checkpoints import (
     NoteError,
-    VerificationReport,
     VerifiedCheckpoint,
     Verifier,
     check,
     derive_signer,
+    filter_verified,
     open_checkpoint,
     parse_checkpoint,
     parse_verifier,
     split_checkpoints,
 )
 from sixfold_functions.kms.audit.entries import unpack_entries
+from sixfold_functions.kms.audit.records import format_time
+from sixfold_functions.kms.audit.segments import Position
+from sixfold_functions.kms.audit.trail import Trail
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.root_key import root_key
 
@@ -53,6 +59,13 @@ CheckpointsOption = Annotated[
 ]
 SavedOption = Annotated[
     Path | None, typer.Option("--from-checkpoint", help="File with checkpoints that you saved earlier.")
+]
+
+ArchiveOption = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--archive", exists=True, file_okay=False, help="Also read the segments that were moved to this directory."
+    ),
 ]
 
 WAIT_S = 90.0
@@ -83,6 +96,7 @@ async def checkpoints(
     wait: Annotated[
         bool, typer.Option("--wait", help="Wait until a checkpoint includes all current calls: about 70 seconds.")
     ] = False,
+    archive: ArchiveOption = None,
     as_json: output.JsonOption = False,
 ) -> Result:
     """Print signed checkpoints.
@@ -91,8 +105,11 @@ async def checkpoints(
 
     Example:  sixfold audit checkpoints --wait > saved.txt
     """
-    trail = await _wait_for_checkpoints(ctx) if wait else await read_trail(ctx)
-    events = trail.checkpoints
+    if wait:
+        await _wait_for_checkpoints(ctx)
+    trail = await read_trail(ctx, None, archive)
+    trail.read_back(lambda _: not show_all)
+    events = list({event.note: event for event in trail.checkpoints}.values())
     newest: dict[str, AuditCheckpointed] = {}
     for event in events:
         newest[event.chain] = max(newest.get(event.chain, event), event, key=lambda candidate: candidate.size)
@@ -102,8 +119,8 @@ async def checkpoints(
     return Result(selected, Verbatim("\n".join(event.note for event in selected)))
 
 
-async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
-    """Waits until signed checkpoints include all current entries. Returns the audit trail. Raises SixfoldError."""
+async def _wait_for_checkpoints(ctx: typer.Context) -> None:
+    """Waits until signed checkpoints include all current entries. Raises SixfoldError."""
     target_sizes = _count_entries(await read_trail(ctx))
     clock = clocks.SystemClock()
     deadline = clock.monotonic() + WAIT_S
@@ -115,7 +132,7 @@ async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
                 for event in trail.checkpoints:
                     signed[event.chain] = max(signed.get(event.chain, 0), event.size)
                 if all(signed[chain] >= size for chain, size in target_sizes.items()):
-                    return trail
+                    return
                 if clock.monotonic() > deadline:
                     raise errors.SixfoldError(
                         f"no checkpoint includes the calls of {WAIT_S:g} s ago; check that `sixfold status` shows no errors, and "
@@ -126,7 +143,8 @@ async def _wait_for_checkpoints(ctx: typer.Context) -> Trail:
 
 def _count_entries(trail: Trail) -> dict[str, int]:
     """Returns the number of audit entries for each topic partition that they come from."""
-    return dict(collections.Counter(entry.chain for entry in trail.entries))
+    counts = collections.Counter(entry.chain for entry in trail.entries)
+    return {chain: trail.start.get_size(chain) + count for chain, count in counts.items()}
 
 
 def prove(
@@ -141,6 +159,7 @@ def prove(
     file: EntriesOption = None,
     checkpoints: CheckpointsOption = None,
     from_checkpoint: SavedOption = None,
+    archive: ArchiveOption = None,
 ) -> None:
     """Print a proof (JSON) that a call is in the audit trail.
 
@@ -152,34 +171,32 @@ def prove(
 
     async def run() -> proofs.Proof:
         verifiers = load_verifiers(ctx, key)
-        saved = load_saved_checkpoints(from_checkpoint, verifiers)
+        saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
+        start = Position()
         if file:
             entries, signed = read_entries(file), load_saved_checkpoints(checkpoints, verifiers)
             if not signed:
                 raise errors.UsageError("--file needs --checkpoints, because a proof contains a signed checkpoint")
         else:
-            trail = await read_trail(ctx)
-            entries, signed = trail.entries, _filter_verified(trail.checkpoints, verifiers)
+            trail = await read_trail(ctx, verifiers, archive)
+            trail.read_back(lambda part: _is_enough_for_proof(part, event_id, saved))
+            entries, signed, start = trail.entries, filter_verified(trail.checkpoints, verifiers), trail.start
         try:
-            target_id = event_id or proofs.find_newest_event_id(entries, signed)
-            return proofs.create(entries, target_id, signed, [checkpoint for _, checkpoint in saved])
+            target_id = event_id or proofs.find_newest_event_id(entries, signed, start.trees)
+            return proofs.create(entries, target_id, signed, saved, start.trees)
         except proofs.ProofError as error:
             raise errors.SixfoldError(str(error)) from error
 
     output.print_json(base.run(run()))
 
 
-def _filter_verified(
-    events: list[AuditCheckpointed], verifiers: tuple[Verifier, ...]
-) -> list[tuple[str, VerifiedCheckpoint]]:
-    """Returns the checkpoints that have a valid signature. Skips the others, which the command `verify` reports."""
-    verified = []
-    for event in events:
-        try:
-            verified.append((event.note, open_checkpoint(event.note, verifiers)))
-        except NoteError:
-            continue
-    return verified
+def _is_enough_for_proof(trail: Trail, event_id: str, saved: Sequence[VerifiedCheckpoint]) -> bool:
+    """Whether `trail` has the entry to prove, and all entries after the `saved` checkpoints."""
+    if any(checkpoint.size < trail.start.get_size(chain) for chain, checkpoint in saved):
+        return False
+    if not event_id:
+        return any(event.size > trail.start.get_size(event.chain) for event in trail.checkpoints)
+    return proofs.find_entry(trail.entries, event_id) is not None
 
 
 app = typer.Typer(
@@ -187,7 +204,6 @@ app = typer.Typer(
     help="Show and verify the audit trail of KMS, IAM and STS calls.",
     epilog="Example:  sixfold audit verify",
 )
-POLL_S = 0.5
 
 
 @app.command()
@@ -198,6 +214,7 @@ def tail(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each entry as a line of JSON, for `verify --file`.")
     ] = False,
+    archive: ArchiveOption = None,
 ) -> None:
     """Show the latest calls: caller, operation, key and result.
 
@@ -205,28 +222,27 @@ def tail(
     """
 
     async def run() -> None:
-        entries = collections.deque[AuditRecordAppended](maxlen=limit)
-        async with base.process(ctx) as process:
-            await process.require_bus().create_topics(topics)
-            follower = process.create_topic_view(AUDIT_TOPIC, lambda event: entries.extend(unpack_entries(event)))
-            try:
-                await follower.catch_up()
-                entries = collections.deque(entries)  # the limit does not apply to new records
-                while True:
-                    for entry in entries:
-                        _print_entry(entry, as_json=as_json)
-                    entries.clear()
-                    if not follow:
-                        return
-                    await process.clock.sleep(POLL_S)
-                    await follower.catch_up()
-            except asyncio.CancelledError:
-                return
-            finally:
-                await follower.close()
+        with contextlib.suppress(asyncio.CancelledError):
+            trail = await read_trail(ctx, None, archive)
+            trail.read_back(lambda part: len(part.entries) >= limit)
+            for entry in trail.entries[max(0, len(trail.entries) - limit) :]:
+                _print_entry(entry, as_json=as_json)
+            if follow:
+                await _follow(ctx, trail.end_offset, as_json=as_json)
 
     with Wait("waiting for new calls; stop with Ctrl-C" if follow else "reading the audit trail", is_endless=follow):
         base.run(run())
+
+
+async def _follow(ctx: typer.Context, offset: int, *, as_json: bool) -> None:
+    async with base.process(ctx) as process, process.require_bus().assign([trails.ENTRIES]) as consumer:
+        await consumer.seek(trails.ENTRIES, offset)
+        async for records in reader.follow(consumer):
+            if consumer.pop_deleted_ranges():
+                raise errors.SixfoldError("calls were archived before they were shown; read them with a larger --limit")
+            for record in records:
+                for entry in unpack_entries(trails.decode_event(process, record)):
+                    _print_entry(entry, as_json=as_json)
 
 
 @command(app)
@@ -236,11 +252,12 @@ async def verify(
     checkpoints: CheckpointsOption = None,
     key: KeyOption = None,
     from_checkpoint: SavedOption = None,
+    archive: ArchiveOption = None,
     proof: Annotated[Path | None, typer.Option(help="Check only this proof (`sixfold audit prove`).")] = None,
 ) -> Result:
-    """Verify the audit trail against all signed checkpoints.
+    """Verify the audit trail, with its archive, against all signed checkpoints.
 
-    The exit code is 1 if an entry was changed, removed, moved or inserted, or if a signature is invalid.
+    The exit code is 1 if an entry or a segment was changed, removed, moved or inserted, or if a signature is invalid.
 
     Example:  sixfold audit verify --from-checkpoint saved.txt
     """
@@ -256,21 +273,86 @@ async def verify(
         )
     verifiers = load_verifiers(ctx, key)
     saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
-    logged: list[AuditCheckpointed] | None = None
     if file is None:
-        entries, logged = await read_trail(ctx)
+        report = trails.verify(await read_trail(ctx, verifiers, archive), saved, _track_segments)
     else:
         entries, logged = read_entries(file), read_checkpoints(checkpoints) if checkpoints else None
-    tracked_entries = with_progress(entries, "checking the entries")
-    report = check(tracked_entries, logged, verifiers, saved)
+        report = trails.Report()
+        report.add(len(entries), check(with_progress(entries, "checking the entries"), logged, verifiers, saved))
+    problems = [problem._asdict() for problem in report.segment_problems]
+    problems += [problem._asdict() for problem in report.problems]
     data = {
-        "entries": len(entries),
+        "entries": report.entry_count,
         "covered": report.covered,
-        "problems": [
-            {"chain": problem.chain, "seq": problem.seq, "message": problem.message} for problem in report.problems
-        ],
+        "expired": report.expired_count,
+        "problems": problems,
     }
-    return Result(data, _format_report(len(entries), report), exit_code=1 if report.problems else 0)
+    return Result(data, _format_report(report), exit_code=1 if problems else 0)
+
+
+def _track_segments(numbers: range) -> Iterable[int]:
+    disabled = not numbers or not output.errors.is_terminal
+    return progress.track(numbers, "checking the archive", console=output.errors, transient=True, disable=disabled)
+
+
+@command(app, "segments")
+async def list_segments(process: Process) -> Result:
+    """List the segments of the archive, which has the older part of the audit trail.
+
+    Example:  sixfold audit segments
+    """
+    await process.require_bus().create_topics(topics)
+    archive, rows = await trails.open_archive(process, None), []
+    for number in archive.list_numbers():
+        header, path = archive.read_header(number), archive.find_path(number)
+        rows.append(
+            {
+                "segment": number,
+                "entries": header.end.entry_count - header.start.entry_count,
+                "bytes": path.stat().st_size,
+                "newest": format_time(header.newest_ms),
+                "path": str(path),
+            }
+        )
+    columns = {"Segment": "segment", "Entries": "entries", "Bytes": "bytes", "Newest call": "newest", "File": "path"}
+    return Result(rows, table(rows, columns) if rows else "The archive has no segments.")
+
+
+@command(app)
+async def expire(
+    process: Process,
+    before: Annotated[
+        datetime.datetime | None,
+        typer.Option(
+            formats=["%Y-%m-%d"], help="Remove the oldest segments that have only calls before this day (UTC)."
+        ),
+    ] = None,
+    through: Annotated[int | None, typer.Option(min=1, help="Remove the segments up to this number.")] = None,
+    move_to: Annotated[Path | None, typer.Option(help="Move the segments to this directory.")] = None,
+    delete: Annotated[bool, typer.Option("--delete", help="Delete the segments. This cannot be undone.")] = False,
+) -> Result:
+    """Move or delete the oldest segments of the archive. The rest of the audit trail still verifies.
+
+    Example:  sixfold audit expire --before 2026-01-01 --move-to /mnt/cold/audit
+    """
+    if (before is None) == (through is None):
+        raise errors.UsageError("expected either --before or --through, to select the segments")
+    if delete == (move_to is not None):
+        raise errors.UsageError("expected either --move-to or --delete")
+    signer = derive_signer(root_key.open_root(process.data_dir))
+    await process.require_bus().create_topics(topics)
+    archive = await trails.open_archive(process, [signer.verifier])
+    previous, last = archive.expired, through or 0
+    if before is not None:
+        last = archiver.find_last_before(archive, int(before.replace(tzinfo=datetime.UTC).timestamp()) * 1000)
+    try:
+        await archiver.expire(process, archive, signer, last, move_to)
+    except OSError as error:
+        raise errors.SixfoldError(f"{error}; correct this, and run the command again") from error
+    count = archive.expired.number - previous.number
+    entry_count = archive.expired.end.entry_count - previous.end.entry_count
+    text = f"{'Deleted' if delete else 'Moved'} {count} segments with {entry_count} entries."
+    return Result({"segments": count, "entries": entry_count}, text)
 
 
 def _verify_proof(ctx: typer.Context, path: Path, key: Path | None, from_checkpoint: Path | None) -> Result:
@@ -288,11 +370,14 @@ def _verify_proof(ctx: typer.Context, path: Path, key: Path | None, from_checkpo
     return Result(data, output.escape_control(text))
 
 
-def _format_report(count: int, report: VerificationReport) -> str:
-    lines = [f"{problem.chain}, entry {problem.seq}: {problem.message}" for problem in report.problems]
+def _format_report(report: trails.Report) -> str:
+    lines = [f"segment {problem.segment}: {problem.message}" for problem in report.segment_problems]
+    lines += [f"{problem.chain}, entry {problem.seq}: {problem.message}" for problem in report.problems]
     if lines:
-        lines.insert(0, f"{len(lines)} problems in {count} entries:")
-    lines.append(f"{sum(report.covered.values())} of {count} entries match signed checkpoints.")
+        lines.insert(0, f"{len(lines)} problems in {report.entry_count} entries:")
+    if report.expired_count:
+        lines.append(f"The first {report.expired_count} entries were removed with `sixfold audit expire`.")
+    lines.append(f"{sum(report.covered.values())} of {report.entry_count} entries match signed checkpoints.")
     return "\n".join(lines)
 
 
@@ -322,16 +407,8 @@ app.command()(prove)
 
 # Reading entries, checkpoints and verifier keys, from topics or files.
 
-AUDIT_TOPIC, CHECKPOINTS_TOPIC = "kms.audit", "kms.audit.checkpoints"
 PROGRESS_ENTRIES_MIN = 20_000
 """Number of entries from which a progress bar is shown; verifying them takes about a second."""
-
-
-class Trail(NamedTuple):
-    """The whole audit trail: all its entries and checkpoints, in the order in which their topics store them."""
-
-    entries: list[AuditRecordAppended]
-    checkpoints: list[AuditCheckpointed]
 
 
 def with_progress(entries: Sequence[AuditRecordAppended], description: str) -> Iterable[AuditRecordAppended]:
@@ -340,21 +417,13 @@ def with_progress(entries: Sequence[AuditRecordAppended], description: str) -> I
     return progress.track(entries, description, console=output.errors, transient=True, disable=disabled)
 
 
-async def read_trail(ctx: typer.Context) -> Trail:
-    """Reads the audit entries and checkpoints from their topics, up to the current end."""
-    trail = Trail([], [])
-
-    def on_event(event: Event) -> None:
-        trail.entries.extend(entries.unpack_entries(event))
-        if isinstance(event, AuditCheckpointed):
-            trail.checkpoints.append(event)
-
+async def read_trail(
+    ctx: typer.Context, verifiers: Sequence[Verifier] | None = None, moved_to: Sequence[Path] | None = None
+) -> Trail:
+    """Reads the part of the audit trail that is not archived, up to the current end."""
     async with base.process(ctx) as process:
         await process.require_bus().create_topics(topics)
-        # Read the checkpoints first: the entries that they include are then certainly in the other topic.
-        for topic in (CHECKPOINTS_TOPIC, AUDIT_TOPIC):
-            await reader.read_once(process.require_bus(), process.registry, topic, on_event)
-    return trail
+        return await trails.read(process, verifiers, moved_to or ())
 
 
 def read_entries(path: Path) -> list[AuditRecordAppended]:

@@ -53,27 +53,46 @@ class Frontier(NamedTuple):
         return root
 
 
-def compute_root(leaves: Sequence[bytes]) -> bytes:
-    """Returns the root of the tree with these leaf hashes."""
-    frontier = Frontier()
+EMPTY = Frontier()
+
+
+def compute_root(leaves: Sequence[bytes], start: Frontier = EMPTY) -> bytes:
+    """Returns the root of the tree with the leaves of `start`, then these leaf hashes."""
+    frontier = start
     for leaf in leaves:
         frontier = frontier.add(leaf)
     return frontier.root
 
 
-def prove_inclusion(leaves: Sequence[bytes], index: int) -> list[bytes]:
-    """Returns the proof that leaf `index` is in the tree, starting with its sibling. Raises IndexError."""
-    if not 0 <= index < len(leaves):
-        raise IndexError(f"leaf {index} does not exist; the tree has leaves 0 to {len(leaves) - 1}")
+def _compute_subtree_root(leaves: Sequence[bytes], start: Frontier, low: int, high: int) -> bytes:
+    """Returns the root of the subtree with the leaves from `low` to before `high`. `leaves` follow those of `start`."""
+    if low >= start.size:
+        return compute_root(leaves[low - start.size : high - start.size])
+    if high <= start.size and (high - low).bit_count() == 1:
+        return start.hashes[low.bit_count()]  # each earlier subtree of the frontier adds one bit to `low`
+    middle = low + _split(high - low)
+    return hash_node(
+        _compute_subtree_root(leaves, start, low, middle), _compute_subtree_root(leaves, start, middle, high)
+    )
+
+
+def prove_inclusion(leaves: Sequence[bytes], index: int, start: Frontier = EMPTY) -> list[bytes]:
+    """Returns the proof that leaf `index` is in the tree, starting with its sibling. Raises IndexError.
+
+    The tree has the leaves of `start`, then `leaves`. Only the latter can be proved.
+    """
+    low, high = 0, start.size + len(leaves)
+    if not start.size <= index < high:
+        raise IndexError(f"leaf {index} does not exist; the tree has leaves {start.size} to {high - 1}")
     proof: list[bytes] = []
-    while len(leaves) > 1:
-        split = _split(len(leaves))
-        if index < split:
-            proof.append(compute_root(leaves[split:]))
-            leaves = leaves[:split]
+    while high - low > 1:
+        middle = low + _split(high - low)
+        if index < middle:
+            proof.append(_compute_subtree_root(leaves, start, middle, high))
+            high = middle
         else:
-            proof.append(compute_root(leaves[:split]))
-            leaves, index = leaves[split:], index - split
+            proof.append(_compute_subtree_root(leaves, start, low, middle))
+            low = middle
     return proof[::-1]
 
 
@@ -95,27 +114,26 @@ def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes],
     return last == 0 and computed == expected
 
 
-def prove_consistency(leaves: Sequence[bytes], first: int) -> list[bytes]:
+def prove_consistency(leaves: Sequence[bytes], first: int, start: Frontier = EMPTY) -> list[bytes]:
     """Returns the consistency proof (RFC 6962) that this tree only added leaves to an older tree.
 
-    `first` is the number of leaves of the older tree. Raises IndexError.
+    The tree has the leaves of `start`, then `leaves`. `first` is the number of leaves of the older tree, which must
+    include those of `start`. Raises IndexError.
     """
-    if not 0 < first <= len(leaves):
-        raise IndexError(f"expected a smaller tree with 1 to {len(leaves)} leaves, found {first}")
+    low, high = 0, start.size + len(leaves)
+    if not max(1, start.size) <= first <= high:
+        raise IndexError(f"expected a smaller tree with {max(1, start.size)} to {high} leaves, found {first}")
     proof: list[bytes] = []
-    is_complete_subtree = True
-    """Flag `b` of SUBPROOF in RFC 6962: whether the remaining subtree is the whole smaller tree. The verifier already
-    knows the root of that tree."""
-    while first < len(leaves):
-        split = _split(len(leaves))
-        if first <= split:
-            proof.append(compute_root(leaves[split:]))
-            leaves = leaves[:split]
+    while first < high:
+        middle = low + _split(high - low)
+        if first <= middle:
+            proof.append(_compute_subtree_root(leaves, start, middle, high))
+            high = middle
         else:
-            proof.append(compute_root(leaves[:split]))
-            leaves, first, is_complete_subtree = leaves[split:], first - split, False
-    if not is_complete_subtree:
-        proof.append(compute_root(leaves))
+            proof.append(_compute_subtree_root(leaves, start, low, middle))
+            low = middle
+    if low:  # otherwise the remaining subtree is the whole smaller tree, whose root the verifier knows
+        proof.append(_compute_subtree_root(leaves, start, low, high))
     return proof[::-1]
 
 

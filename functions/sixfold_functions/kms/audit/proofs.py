@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -55,32 +55,32 @@ def create(
     entries: Sequence[AuditRecordAppended],
     event_id: str,
     signed: Sequence[tuple[str, checkpoints.VerifiedCheckpoint]],
-    since: Sequence[checkpoints.VerifiedCheckpoint] = (),
+    since: Sequence[checkpoints.VerifiedCheckpoint],
+    start: Mapping[str, merkle.Frontier],
 ) -> Proof:
     """Creates the proof that the entry with `event_id` is in the audit trail. Raises ProofError.
 
     `signed` has the available checkpoints, each as (signed text, parsed content). If `since` has older checkpoints, the
-    proof also shows that entries were only added since each of them.
+    proof also shows that entries were only added since each of them. `start` has the trees of the entries before
+    `entries`.
     """
-    target = next(
-        (entry for entry in entries if event_id in entry.record and _parse_record(entry.record)["eventID"] == event_id),
-        None,
-    )
+    target = find_entry(entries, event_id)
     if target is None:
         raise ProofError(f"no entry has the eventID {event_id[:80]!r}; find it with `sixfold audit tail --json`")
     chain = checkpoints.group_by_chain(entries)[target.chain]
-    index = chain.index(target)
+    tree = start.get(target.chain, merkle.EMPTY)
+    index = tree.size + chain.index(target)
     candidates = [
         candidate
         for candidate in signed
-        if candidate[1].chain == target.chain and index < candidate[1].checkpoint.size <= len(chain)
+        if candidate[1].chain == target.chain and index < candidate[1].checkpoint.size <= tree.size + len(chain)
     ]
     if not candidates:
         raise ProofError(f"no checkpoint includes entry {index + 1} of {target.chain} yet; try again in a minute")
     note, newest = max(candidates, key=lambda candidate: candidate[1].checkpoint.size)
     size = newest.checkpoint.size
-    leaves = [checkpoints.hash_leaf(entry) for entry in chain[:size]]
-    if merkle.compute_root(leaves) != newest.checkpoint.root:
+    leaves = [checkpoints.hash_leaf(entry) for entry in chain[: size - tree.size]]
+    if merkle.compute_root(leaves, tree) != newest.checkpoint.root:
         raise ProofError(
             f"the entries of {target.chain} do not match the signed checkpoint; see `sixfold audit verify`"
         )
@@ -91,27 +91,40 @@ def create(
     }
     if since and not older:
         raise ProofError(f"there is no saved checkpoint of {target.chain} with at most {size} entries")
+    if min(older, default=tree.size) < tree.size:
+        raise ProofError(
+            f"a saved checkpoint of {target.chain} ends in an expired segment; name its directory with --archive"
+        )
     paths = [
-        ConsistencyProof(size=older_size, path=_encode_hashes(merkle.prove_consistency(leaves, older_size)))
+        ConsistencyProof(size=older_size, path=_encode_hashes(merkle.prove_consistency(leaves, older_size, tree)))
         for older_size in sorted(older)
     ]
     return Proof(
         record=target.record,
         index=index,
-        path=_encode_hashes(merkle.prove_inclusion(leaves, index)),
+        path=_encode_hashes(merkle.prove_inclusion(leaves, index, tree)),
         checkpoint=note,
         since=paths[-1] if paths else None,
         earlier=paths[:-1] or msgspec.UNSET,
     )
 
 
+def find_entry(entries: Sequence[AuditRecordAppended], event_id: str) -> AuditRecordAppended | None:
+    """Returns the first entry with this eventID; None if there is none."""
+    candidates = (entry for entry in entries if event_id in entry.record)
+    return next((entry for entry in candidates if _parse_record(entry.record)["eventID"] == event_id), None)
+
+
 def find_newest_event_id(
-    entries: Sequence[AuditRecordAppended], signed: Sequence[tuple[str, checkpoints.VerifiedCheckpoint]]
+    entries: Sequence[AuditRecordAppended],
+    signed: Sequence[tuple[str, checkpoints.VerifiedCheckpoint]],
+    start: Mapping[str, merkle.Frontier],
 ) -> str:
     """Returns the eventID of the newest audit entry that a signed checkpoint includes. Raises ProofError."""
     covered: dict[str, int] = {}
     for _, verified in signed:
-        covered[verified.chain] = max(covered.get(verified.chain, 0), verified.checkpoint.size)
+        count = verified.checkpoint.size - start.get(verified.chain, merkle.EMPTY).size
+        covered[verified.chain] = max(covered.get(verified.chain, 0), count)
     chains = checkpoints.group_by_chain(entries)
     last = [
         _parse_record(chains[name][size - 1].record)

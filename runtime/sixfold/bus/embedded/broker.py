@@ -362,6 +362,7 @@ class Broker:
             protocol.ListTopics: self._list_topics,
             protocol.CreateTopics: self._create_topics,
             protocol.DeleteTopic: self._delete_topic,
+            protocol.DeleteRecords: self._delete_records,
             protocol.AlterTopic: self._alter_topic,
             protocol.GetOffsets: self._get_offsets,
             protocol.OffsetAt: self._find_offset_at,
@@ -542,6 +543,19 @@ class Broker:
         self._log_cleaner.on_topic_deleted()
         self._coordinator.rebalance()
         self._fetches.fail_deleted(partitions)
+        return protocol.Done(id=request.id)
+
+    def _delete_records(self, request: protocol.Call) -> protocol.Reply:
+        assert isinstance(request, protocol.DeleteRecords)
+        log = self._get_log(request.partition)
+        start = log.start
+        for head in self._store.iter_heads(log.id, log.start):
+            if head.last_offset >= request.before:
+                break
+            start = head.last_offset + 1
+        if start > log.start:
+            with self._store.transaction():
+                self._store.truncate(log.id, start)
         return protocol.Done(id=request.id)
 
     def _alter_topic(self, request: protocol.Call) -> protocol.Reply:

@@ -13,6 +13,7 @@ from sixfold.bus import changes, validation
 from sixfold.bus.base import (
     EARLIEST,
     Channel,
+    Cleanup,
     Consumer,
     Listener,
     NewRecord,
@@ -92,6 +93,13 @@ class EmbeddedBus:
     async def delete_topic(self, name: str) -> None:
         await self._connection.call(protocol.DeleteTopic(name=name), protocol.Done)
         self._topic_cache.evict(name)
+
+    async def delete_records(self, partition: TopicPartition, before: int) -> None:
+        _, end = await self.offsets(partition)
+        topic = await self._topic_cache.get_topic(partition.topic)
+        validation.check_deletion(partition, before, end, is_compacted=topic.spec.cleanup is Cleanup.COMPACT)
+        request = protocol.DeleteRecords(partition=topic.partitions[partition.partition], before=before)
+        await self._connection.call(request, protocol.Done)
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         if not records:

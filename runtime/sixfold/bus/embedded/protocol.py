@@ -192,6 +192,12 @@ class DeleteTopic(_Message, tag=4, kw_only=True):
     name: str
 
 
+class DeleteRecords(_Message, tag=40, kw_only=True):
+    id: int = 0
+    partition: int
+    before: int
+
+
 class Write(_Message, tag=5, kw_only=True):
     """A request to append records, store state and commit offsets, all atomically.
 
@@ -431,6 +437,7 @@ Call = (
     ListTopics
     | CreateTopics
     | DeleteTopic
+    | DeleteRecords
     | AlterTopic
     | Write
     | Forward

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import structlog
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka import errors as kafka
-from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
+from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
@@ -405,6 +405,11 @@ class TopicAdmin:
             if self._clock.monotonic() >= deadline:
                 raise connection.unavailable_error(self._bootstrap, f"waiting for the deletion of topic {name!r}")
             await self._clock.sleep(POLL_INTERVAL_S)
+
+    async def delete_records(self, partition: TopicPartition, before: int) -> None:
+        """Deletes the records of a partition below the offset `before`."""
+        deletions = {to_kafka_partition(partition): RecordsToDelete(before)}
+        await self.call(f"deleting records of {partition.topic!r}", lambda client: client.delete_records(deletions))
 
     async def committed(self, group: str) -> dict[TopicPartition, CommittedOffset]:
         """A group's committed offsets."""

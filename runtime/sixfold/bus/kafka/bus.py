@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Self
 
 from sixfold import clock as clocks
+from sixfold.bus import validation
 from sixfold.bus.base import (
     EARLIEST,
     Channel,
@@ -85,6 +86,13 @@ class KafkaBus:
 
     async def delete_topic(self, name: str) -> None:
         await self._admin.delete(name)
+
+    async def delete_records(self, partition: TopicPartition, before: int) -> None:
+        _, end = await self.offsets(partition)
+        configs = await self._admin.describe_configs([partition.topic])
+        is_compacted = "compact" in configs[partition.topic].get("cleanup.policy", "")
+        validation.check_deletion(partition, before, end, is_compacted=is_compacted)
+        await self._admin.delete_records(partition, before)
 
     async def publish(self, records: Sequence[NewRecord]) -> list[Position]:
         return await self._publisher.publish(records)

@@ -51,6 +51,27 @@ async def test_deleting_a_topic_deletes_its_records_and_committed_offsets(bus: B
     assert (record.offset, record.value) == (0, b"new")
 
 
+async def test_deleting_records_keeps_the_later_ones_at_their_offsets(bus: Bus, names: naming.Names) -> None:
+    topic = await create_topic(bus, names("t"))
+    partition = TopicPartition(topic, 0)
+    await publish_numbers(bus, topic, 0, 3)
+    await publish_numbers(bus, topic, 3, 3)
+    for before in (3, 3, 1):
+        await bus.delete_records(partition, before)
+        assert await bus.offsets(partition) == (3, 6)
+    await bus.delete_records(partition, 5)
+    start, _ = await bus.offsets(partition)
+    assert start in (3, 5)
+    assert values(await read_records(bus, topic, 6 - start)) == list(range(start, 6))
+    with pytest.raises(errors.UsageError, match="expected 0 to 6"):
+        await bus.delete_records(partition, 7)
+    await bus.delete_records(partition, 6)
+    assert await bus.offsets(partition) == (6, 6)
+    compacted = await create_topic(bus, names("compacted"), cleanup=Cleanup.COMPACT)
+    with pytest.raises(errors.UsageError, match="is compacted"):
+        await bus.delete_records(TopicPartition(compacted, 0), 0)
+
+
 async def test_publishing_to_a_topic_that_another_bus_deleted_stores_nothing(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:

@@ -22,7 +22,6 @@ from typing import Any
 
 import msgspec
 from aiokafka import errors as kafka
-from aiokafka.admin import RecordsToDelete
 from aiokafka.protocol.commit import OffsetCommitRequest
 
 from sixfold import errors
@@ -363,8 +362,7 @@ class _PartitionWriter:
         self._advance(end - 1, 1)
 
     async def _delete_all(self) -> None:
-        deletions = {admin.to_kafka_partition(self._partition): RecordsToDelete(self._next_offset)}
-        await self._context.admin.call("deleting fillers", lambda client: client.delete_records(deletions))
+        await self._context.admin.delete_records(self._partition, self._next_offset)
 
 
 def _split_chunks(records: Iterable[_OffsetEntry]) -> Iterator[list[list[_OffsetEntry]]]:
