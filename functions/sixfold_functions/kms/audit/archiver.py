@@ -118,9 +118,9 @@ def _write_segment(archive: Archive, segment: Segment, signer: Signer) -> Header
     private_files.make_directory(directory)
     platform.sync_path(directory.parent)
     path, content = directory / segments.format_name(number), segments.encode(segment, signer)
-    if path.exists() and (found := path.read_bytes()) != content:
+    if path.exists() and (other_content := path.read_bytes()) != content:
         # After the bus was restored or replaced, the file may be the only copy of other entries.
-        other_path = path.with_name(f"{path.name}.replaced-{hashlib.sha256(found).hexdigest()[:16]}")
+        other_path = path.with_name(f"{path.name}.replaced-{hashlib.sha256(other_content).hexdigest()[:16]}")
         path.rename(other_path)
         structlog.get_logger().warning(
             "kept a segment that is not part of this audit trail", action="kms.archive.replaced", path=str(other_path)

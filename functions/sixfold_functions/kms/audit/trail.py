@@ -72,7 +72,7 @@ class Archive:
     def _check_header(self, header: Header, number: int) -> None:
         if header.number != number:
             raise ArchiveError(f"expected segment {number} in it, found segment {header.number}")
-        if any(known.number == number and known != header for known in (self.newest, self.expired)):
+        if any(announced.number == number and announced != header for announced in (self.newest, self.expired)):
             raise ArchiveError("it belongs to another audit trail")
 
     @contextlib.contextmanager

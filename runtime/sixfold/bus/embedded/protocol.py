@@ -113,7 +113,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 9
+VERSION = 10
 """Version of this protocol. Both ends must use the same."""
 
 
