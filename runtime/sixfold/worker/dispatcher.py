@@ -12,7 +12,6 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from sixfold.bus.base import Record
 from sixfold.functions import AnyFunction
 from sixfold.key_by import KeyByFunction
 from sixfold.process import Process
@@ -120,11 +119,10 @@ class Dispatcher:
         """
         await self._executor.wait_closed()
 
-    def submit(self, partition: Partition, records: Sequence[Record]) -> None:
-        """Adds fetched `records` of `partition` to the queues, and wakes idle tasks to handle them."""
-        self._queues.add(partition, records)
-        if self._idle:  # merged topics may be submitted one record at a time
-            self._wake()
+    def submit(self, items: Sequence[queues.QueuedRecord]) -> None:
+        """Adds fetched records to the queues, and wakes idle tasks to handle them. See `queues.Submit`."""
+        self._queues.add(items)
+        self._wake()
 
     @property
     def running(self) -> int:

@@ -24,7 +24,7 @@ import contextlib
 import heapq
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -36,11 +36,9 @@ from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, Unknow
 from sixfold.functions import AnyFunction
 from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.queues import QueuedRecord, Submit, to_queued
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.cloudevents import get_time_us
-
-Submit = Callable[[Partition, Sequence[Record]], None]
-"""Takes the next records to handle, which all belong to one partition."""
 
 RECHECK_INTERVAL_S = 1.0
 """Interval between requests while records wait. A high watermark is never reached if the log lost its last records."""
@@ -60,7 +58,7 @@ class _HeldRecord(msgspec.Struct, frozen=True, order=True, gc=False):
     """The index of its topic among the function's topics."""
     request_number: int
     """The number of the first request for high watermarks that is sent after the record was known to exist."""
-    record: Record
+    item: QueuedRecord
 
 
 class _HighWatermark(NamedTuple):
@@ -118,11 +116,13 @@ class _InputGroup:
         if source.target is not None and records[-1].offset < source.target.offset:
             number = source.target.request_number + 1
         others = [other for other in self.inputs.values() if other is not source]
+        items = to_queued(source.partition, records)
         if not self.has_records and all(other.reached_request >= number for other in others):
-            submit(source.partition, records)
+            submit(items)
             return
         source.buffer += [
-            _HeldRecord(get_time_us(record.headers, record.timestamp_ms), rank, number, record) for record in records
+            _HeldRecord(get_time_us(item.record.headers, item.record.timestamp_ms), rank, number, item)
+            for item in items
         ]
 
     @property
@@ -139,32 +139,30 @@ class _InputGroup:
             source.check_target()
         heads = [source.buffer[0] for source in inputs if source.buffer]
         heapq.heapify(heads)
-        self._submit_in_order(heads, submit)
+        if items := self._pop_in_order(heads):
+            submit(items)
         request_number = heads[0].request_number if heads else 0
         self.awaited = [source for source in inputs if not source.buffer and source.reached_request < request_number]
         needs_fetch = any(source.target is not None for source in self.awaited)
         for source in inputs:
             source.partition.is_ahead = needs_fetch and bool(source.buffer)
 
-    def _submit_in_order(self, heads: list[_HeldRecord], submit: Submit) -> None:
-        """Submits records until one must wait. `heads` is a heap with the first record of each input that has one."""
+    def _pop_in_order(self, heads: list[_HeldRecord]) -> list[QueuedRecord]:
+        """Removes records until one must wait. `heads` is a heap with the first record of each input that has one."""
         inputs = self.inputs
         reached_request = min(
             (source.reached_request for source in inputs.values() if not source.buffer), default=math.inf
         )
-        records: list[Record] = []
+        items: list[QueuedRecord] = []
         while heads and heads[0].request_number <= reached_request:
-            rank = heads[0].rank
-            source = inputs[rank]
-            records.append(source.buffer.popleft().record)
+            source = inputs[heads[0].rank]
+            items.append(source.buffer.popleft().item)
             if source.buffer:
                 heapq.heapreplace(heads, source.buffer[0])
             else:
                 heapq.heappop(heads)
                 reached_request = min(reached_request, source.reached_request)
-            if not heads or heads[0].rank != rank or heads[0].request_number > reached_request:
-                submit(source.partition, records)
-                records = []
+        return items
 
 
 class Merger:
@@ -203,7 +201,7 @@ class Merger:
         rank = self._ranks.get(partition.tp.topic)
         if rank is None:
             if records:
-                self._submit(partition, records)
+                self._submit(to_queued(partition, records))
             return
         partition.is_merged = True
         if partition.state not in self._groups:

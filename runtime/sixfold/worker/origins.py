@@ -19,7 +19,8 @@ from sixfold.bus import offset_metadata
 from sixfold.bus.base import Record, Rows, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.partition import Partition
+from sixfold.worker.queues import QueuedRecord
 from sixfold_events import cloudevents
 
 FUTURE_WARNING_S = 10.0
@@ -211,8 +212,9 @@ class SerialOrigins:
         return {FLOOR_ROW: b"%d" % self.completed_floor_us} if has_rows else {}
 
 
-def stamp_serially(state: PartitionState, records: Sequence[Record]) -> Sequence[Record]:
-    """Returns `records`, which are handled next, with the origins of `SerialOrigins` if their function needs those."""
-    if not isinstance(state.progress, SerialOrigins):
-        return records
-    return [state.progress.stamp(record) for record in records]
+def stamp_serially(items: Sequence[QueuedRecord]) -> Sequence[QueuedRecord]:
+    """Returns `items`, which are handled next, with the origins of `SerialOrigins` if their function needs those."""
+    progress = items[0].partition.state.progress
+    if not isinstance(progress, SerialOrigins):
+        return items
+    return [QueuedRecord(progress.stamp(item.record), item.partition) for item in items]

@@ -36,6 +36,15 @@ class QueuedRecord(msgspec.Struct, frozen=True, gc=False):
     partition: Partition
 
 
+Submit = Callable[[Sequence[QueuedRecord]], None]
+"""Takes the next records to handle: one or more of one partition, or of merged partitions with one number."""
+
+
+def to_queued(partition: Partition, records: Sequence[Record]) -> list[QueuedRecord]:
+    """Pairs each of `records` with the `partition` from which it was read."""
+    return list(map(QueuedRecord, records, itertools.repeat(partition)))
+
+
 class QueueState(enum.Enum):
     """Whether a queue of records is empty, fills a batch, is ready, is being handled, or waits for a retry."""
 
@@ -111,28 +120,29 @@ class QueueSet:
         self._by_partition: dict[Partition | PartitionState, RecordQueue] = defaultdict(RecordQueue)
         self.ready: deque[RecordQueue] = deque()
 
-    def add(self, partition: Partition, records: Sequence[Record]) -> None:
-        """Adds `records` of `partition` to their queues."""
+    def add(self, items: Sequence[QueuedRecord]) -> None:
+        """Adds `items` to their queues. See `Submit`."""
         if self._ordering == "key":
             changed_queues: dict[RecordQueue, None] = {}
-            for record in records:
-                key = record.key
+            for item in items:
+                key = item.record.key
                 queue = next(self._keyless) if key is None else self._keyed[zlib.crc32(key) % len(self._keyed)]
                 if self._isolated and key in self._isolated:
                     queue = self._isolated[key]
-                queue.items.append(QueuedRecord(record, partition))
+                queue.items.append(item)
                 if self._batch is not None:
-                    queue.bytes += estimate_backlog_bytes(record)
+                    queue.bytes += estimate_backlog_bytes(item.record)
                 changed_queues[queue] = None
             for queue in changed_queues:
                 self._wake(queue)
             return
         queue = self._shared
         if self._ordering == "partition":
+            partition = items[0].partition
             queue = self._by_partition[partition.state if self._tables or partition.is_merged else partition]
-        queue.items.extend(map(QueuedRecord, records, itertools.repeat(partition)))
+        queue.items.extend(items)
         if self._batch is not None:
-            queue.bytes += sum(map(estimate_backlog_bytes, records))
+            queue.bytes += sum(estimate_backlog_bytes(item.record) for item in items)
         self._wake(queue)
 
     @property

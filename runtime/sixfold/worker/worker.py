@@ -43,6 +43,7 @@ from sixfold.worker.fetcher import Fetcher, FetchLock
 from sixfold.worker.merge import Merger, select_merged_topics
 from sixfold.worker.origins import FLOOR_ROW, OriginPartition, stamp_serially
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
+from sixfold.worker.queues import QueuedRecord, to_queued
 from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE, DrainTimeouts, WorkerSettings
 from sixfold.worker.timer_service import TimerService
 
@@ -541,8 +542,8 @@ class Worker:
             partition.state.partitions.remove(partition)
         self._log.info("partitions released", action="gone", partitions=_format_partitions(partitions))
 
-    def _submit(self, partition: Partition, records: Sequence[Record]) -> None:
-        self._dispatcher.submit(partition, stamp_serially(partition.state, records))
+    def _submit(self, items: Sequence[QueuedRecord]) -> None:
+        self._dispatcher.submit(stamp_serially(items))
 
     def _on_progress(self) -> None:
         self._fetcher.notify_progress()
@@ -555,7 +556,7 @@ class Worker:
         elif self._time is not None:
             self._time.on_fetched()  # the partition has passed them to its sequencer
         elif records:
-            self._submit(partition, records)
+            self._submit(to_queued(partition, records))
         if partition.state.is_dirty:  # records finished by an earlier owner, or offsets without a record
             self._committer.add(partition, 0, records=0)
 

@@ -20,7 +20,7 @@ from sixfold.errors import UsageError
 from sixfold.functions import Breaker, Ordering
 from sixfold.worker import retry
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
-from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue
+from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, to_queued
 from sixfold.worker.worker import JOINING_CHECKS, STUCK_CHECKS, ProgressSnapshot, Watchdog
 from sixfold_events import DecodeError
 
@@ -139,7 +139,7 @@ def test_every_record_runs_once_and_in_order(
         choice = rng.randrange(4)
         if choice == 0 and arriving:
             owner, queued_record = arriving.pop(0)
-            queues.add(owner, [queued_record])
+            queues.add(to_queued(owner, [queued_record]))
         elif choice == 1 and queues.ready and len(running) < concurrency:
             queue = queues.next()
             if queue.items:
@@ -169,18 +169,18 @@ def test_every_record_runs_once_and_in_order(
 
 def test_an_isolated_key_delays_no_other() -> None:
     queues, owner = QueueSet("key", 1), partition(0)
-    queues.add(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)])
+    queues.add(to_queued(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)]))
     queue = queues.next()
     first = queue.items.popleft()
     key = first.record.key
     waiting = queues.delay(queues.isolate(queue, key), [first])
     queues.resume(queue)
-    queues.add(owner, [record(0, 100, key), record(0, 101, b"another")])
+    queues.add(to_queued(owner, [record(0, 100, key), record(0, 101, b"another")]))
     assert [item.record.key for item in waiting.items] == [key] * 3
     assert sum(len(ready_queue.items) for ready_queue in queues.ready) == 99
     waiting.items.clear()
     queues.resume(waiting)
-    queues.add(owner, [record(0, 102, key)])
+    queues.add(to_queued(owner, [record(0, 102, key)]))
     assert not waiting.items
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import structlog
@@ -23,6 +23,7 @@ from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Round, Sequenc
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.origins import OriginReader
 from sixfold.worker.partition import Partition, PartitionState
+from sixfold.worker.queues import Submit, to_queued
 from sixfold.worker.settings import WorkerSettings
 
 IDLE_AFTER_S = 5.0
@@ -50,7 +51,7 @@ class TimeCoordinator:
         counters: Counters,
         settings: WorkerSettings,
         bus_clock: clocks.Clock,
-        submit: Callable[[Partition, Sequence[Record]], None],
+        submit: Submit,
         on_change: Callable[[], None],
         on_advanced: Callable[[PartitionState], None],
     ) -> None:
@@ -327,4 +328,4 @@ class TimeCoordinator:
     def _release(self, sequencer: Sequencer, limit: bytes) -> None:
         for partition, records in sequencer.release(limit, 1 if self._has_feedback else RELEASED_RECORDS):
             self._active_s = self._bus_clock.monotonic()
-            self._submit(partition, records)
+            self._submit(to_queued(partition, records))
