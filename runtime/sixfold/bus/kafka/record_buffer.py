@@ -79,6 +79,7 @@ class RecordBuffer:
     def add(self, fetched: Sequence[FetchedBatches]) -> None:
         """Adds fetched record batches to the buffer. Ignores those that were fetched before the last rebalance."""
         self._fetched += [batches for batches in fetched if batches.assignment is self.assignment]
+        self._fetched.sort(key=lambda batches: batches.partition.partition)  # stable; see `_rotate`
 
     def drop(self, partition: TopicPartition) -> None:
         """Discards the records of `partition`."""
@@ -141,6 +142,19 @@ class RecordBuffer:
             if records:
                 records_by_partition[batches.partition] = records_by_partition.get(batches.partition, []) + records
             if not records_max:
+                self._rotate(batches)
                 break
             self._fetched.remove(batches)
         return records_by_partition
+
+    def _rotate(self, batches: FetchedBatches) -> None:
+        """Moves `batches` behind those of other topics with the same partition number.
+
+        A worker that merges topics then gets them in turn, and holds few records until the other topic follows.
+        """
+        topic, number = batches.partition
+        for index in range(self._fetched.index(batches) + 1, len(self._fetched)):
+            following = self._fetched[index]
+            if following.partition.partition != number or following.partition.topic == topic:
+                return
+            self._fetched[index - 1 : index + 1] = following, batches
