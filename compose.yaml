@@ -1,6 +1,7 @@
 # Sixfold on a real Kafka cluster in three zones. Each zone has a broker, a gateway with functions, and two storage nodes.
 # Zone a is the home zone: it also has the repositories and the builds (docs/operations/zones.md).
 # Start it with `docker compose up --build` (or podman's), and look at http://127.0.0.1:6480/health.
+# All other requests need https://, and the CA that `docker compose exec functions-a sixfold tls ca` prints.
 # Images are named by variables, so that locally built ones serve where nothing is pulled:
 #   SIXFOLD_KAFKA_IMAGE   an image that takes KAFKA_* variables as Apache's own does
 #   SIXFOLD_IMAGE         an image with `sixfold` on its path; built from this directory unless it exists
@@ -93,7 +94,7 @@ services:
     <<: *sixfold
     labels: {sixfold.zone: b}
     command: [--bus, *brokers, up, --host, 0.0.0.0]
-    environment: {<<: *zones, SIXFOLD_ZONE: b, SIXFOLD_HOME_URL: "http://functions-a:6480"}
+    environment: {<<: *zones, SIXFOLD_ZONE: b, SIXFOLD_HOME_URL: "https://functions-a:6480"}
     ports: ["127.0.0.1:${SIXFOLD_PORT_B:-6481}:6480"]
     volumes: ["functions-b:/data", "zone-secret:/data/zones:ro"]
     healthcheck: *gateway
@@ -101,7 +102,7 @@ services:
     <<: *sixfold
     labels: {sixfold.zone: c}
     command: [--bus, *brokers, up, --host, 0.0.0.0]
-    environment: {<<: *zones, SIXFOLD_ZONE: c, SIXFOLD_HOME_URL: "http://functions-a:6480"}
+    environment: {<<: *zones, SIXFOLD_ZONE: c, SIXFOLD_HOME_URL: "https://functions-a:6480"}
     ports: ["127.0.0.1:${SIXFOLD_PORT_C:-6482}:6480"]
     volumes: ["functions-c:/data", "zone-secret:/data/zones:ro"]
     healthcheck: *gateway

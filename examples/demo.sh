@@ -71,7 +71,8 @@ if [ "$bus" = compose ]; then
   options=(--bus "kafka://kafka-a:9092,kafka-b:9092,kafka-c:9092" --launcher "$launcher")
   if [ "${2:-}" = --dashboard ]; then
     port=${SIXFOLD_PORT:-6480}
-    container+=(-p "127.0.0.1:$port:$port")
+    # Only this machine reaches the port, and a browser would not know the generated CA.
+    container+=(-p "127.0.0.1:$port:$port" -e SIXFOLD_TLS=proxy)
     options+=(--host 0.0.0.0 --port "$port")
   fi
   compose run "${container[@]}" -e "CI=${CI:-}" --entrypoint python3 functions-a -m examples.demo "${options[@]}" "${@:2}"

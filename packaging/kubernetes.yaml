@@ -19,7 +19,7 @@ items:
     metadata: {name: sixfold}
     spec:
       selector: {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions}
-      ports: [{name: http, port: 6480}]
+      ports: [{name: https, port: 6480}]
 
   # The home zone: everything.
   - apiVersion: v1
@@ -27,7 +27,7 @@ items:
     metadata: {name: sixfold-home}
     spec:
       selector: {app.kubernetes.io/name: sixfold, app.kubernetes.io/component: functions, sixfold.zone: a}
-      ports: [{name: http, port: 6480}]
+      ports: [{name: https, port: 6480}]
 
   # Four of the six copies must stay. With five, a machine can still fail while another one is drained.
   - apiVersion: policy/v1
@@ -123,7 +123,7 @@ items:
               env:
                 - {name: SIXFOLD_ZONE, value: b}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
-                - {name: SIXFOLD_HOME_URL, value: "http://sixfold-home:6480"}
+                - {name: SIXFOLD_HOME_URL, value: "https://sixfold-home:6480"}
               resources: *memory
               volumeMounts: *mounts
               readinessProbe: *ready
@@ -154,7 +154,7 @@ items:
               env:
                 - {name: SIXFOLD_ZONE, value: c}
                 - {name: SIXFOLD_ZONE_SECRET_FILE, value: /zones/secret}
-                - {name: SIXFOLD_HOME_URL, value: "http://sixfold-home:6480"}
+                - {name: SIXFOLD_HOME_URL, value: "https://sixfold-home:6480"}
               resources: *memory
               volumeMounts: *mounts
               readinessProbe: *ready

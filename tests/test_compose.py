@@ -15,6 +15,7 @@ from sixfold.catalog import load_catalog
 from sixfold.gateway.host_names import HostNames
 from sixfold.supervisor import plan
 from sixfold.testing.containers import KAFKA_IMAGE
+from sixfold.tls import settings as tls_settings
 from sixfold_functions.volume.protocol import placement
 
 TEXT = (Path(__file__).parents[1] / "compose.yaml").read_text()
@@ -111,3 +112,9 @@ def test_other_containers_reach_the_gateway_by_its_services_name() -> None:
     """It answers to its own names only, and a container does not know what its network calls it."""
     for name, up in GATEWAYS.items():
         assert HostNames(up["environment"], "http://127.0.0.1:6480").has(f"{name}:6480", "172.18.0.5")
+
+
+def test_the_zones_reach_the_home_zone_over_tls_by_a_name_in_its_certificate() -> None:
+    names = tls_settings.parse_names(SERVICES["functions-a"]["environment"])
+    for name in ("functions-b", "functions-c"):
+        assert SERVICES[name]["environment"]["SIXFOLD_HOME_URL"] in [f"https://{host}:6480" for host in names]

@@ -9,10 +9,10 @@ import sys
 
 from sixfold.errors import UsageError
 
-_GATEWAY = ("botocore", "httptools", "regex", "starlette", "uvicorn")
+_GATEWAY = ("botocore", "cryptography", "httptools", "regex", "starlette", "uvicorn")
 MODULES = {
     "gateway": _GATEWAY,
-    "services": (*_GATEWAY, "asyncssh", "cryptography", "dulwich", "h11", "joserfc", "obstore"),
+    "services": (*_GATEWAY, "asyncssh", "dulwich", "h11", "joserfc", "obstore"),
     "reload": ("watchfiles",),
 }
 """The top-level modules that each extra installs."""

@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import shutil
+import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -105,6 +106,7 @@ def test_boto3_and_git_work_with_a_whole_sixfold(image: str, tmp_path: Path) -> 
         assert len(kms.generate_data_key(KeyId=key, KeySpec="AES_256")["Plaintext"]) == 32
         assert sixfold.exec("sixfold git create web")[0] == 0
         environment = {**os.environ, "GIT_TERMINAL_PROMPT": "0", "GIT_CONFIG_GLOBAL": "/dev/null"}
+        environment["GIT_SSL_CAINFO"] = sixfold.ca_file
         address = sixfold.url.replace("://", f"://operator:{sixfold.token}@")
         clone = ["git", "clone", "--quiet", f"{address}/git/web.git", str(tmp_path / "web")]
         subprocess.run(clone, check=True, env=environment)
@@ -141,6 +143,7 @@ class Stack:
         files = ("--file", "compose.yaml", "--file", str(directory / "app.yaml"))
         self._compose = [*compose_tool(), "--project-name", self._project, *files]
         self.ports = {zone: brokers.free_port() for zone in ZONES}
+        self.ca_file = directory / "ca.pem"
         self._engine = docker.from_env(timeout=600)
 
     def compose(self, *args: str) -> None:
@@ -216,18 +219,21 @@ class Client:
     def __init__(self, stack: Stack) -> None:
         self._stack = stack
         self._token = stack.run("functions-a", "cat", "/data/credentials/bootstrap.token").strip()
+        stack.ca_file.write_text(stack.run("functions-a", "sixfold", "tls", "ca"))  # all zones have the same one
         self._rounds = 0
         self._ciphertexts: list[bytes] = []
         self.appended: dict[int, str] = {}
 
     def _http(self, zone: str, method: str, path: str, **options: Any) -> httpx.Response:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/cloudevents-batch+json"}
-        url = f"http://127.0.0.1:{self._stack.ports[zone]}{path}"
+        url = f"https://127.0.0.1:{self._stack.ports[zone]}{path}"
+        options["verify"] = ssl.create_default_context(cafile=self._stack.ca_file)
         return httpx.request(method, url, headers=headers, timeout=60, trust_env=False, **options).raise_for_status()
 
     def _kms(self, zone: str) -> Any:
         key = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self._token}
-        url, once = f"http://127.0.0.1:{self._stack.ports[zone]}", Config(retries={"total_max_attempts": 1})
+        key["verify"] = str(self._stack.ca_file)
+        url, once = f"https://127.0.0.1:{self._stack.ports[zone]}", Config(retries={"total_max_attempts": 1})
         return contextlib.closing(boto3.client("kms", endpoint_url=url, region_name="local", config=once, **key))
 
     async def use(self, write_zone: str, read_zone: str) -> None:

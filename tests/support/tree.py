@@ -21,9 +21,10 @@ START_S = 90.0
 class ProcessTree:
     """`sixfold up` on one data directory."""
 
-    def __init__(self, data_dir: Path, *, bus_url: str = "embedded:", only: str = "") -> None:
+    def __init__(self, data_dir: Path, *, bus_url: str = "embedded:", only: str = "", host: str = "127.0.0.1") -> None:
         self.data_dir = data_dir
         self.bus_url = bus_url
+        self._host = host
         self._only = ["--only", only] if only else []
         self._up: asyncio.subprocess.Process | None = None
 
@@ -40,6 +41,7 @@ class ProcessTree:
         """Start the system and wait until all processes are ready."""
         self.data_dir.mkdir(parents=True, exist_ok=True)
         args = ["--data-dir", str(self.data_dir), "--bus", self.bus_url, "up", "--port", "0", *self._only]
+        args += ["--host", self._host]
         with (self.data_dir / "up.log").open("ab") as log:
             self._up = await asyncio.create_subprocess_exec(
                 sys.executable, "-m", "sixfold", *args, stdout=log, stderr=log, start_new_session=True

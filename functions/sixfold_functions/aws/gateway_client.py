@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import io
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from sixfold import credentials, errors
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
+from sixfold.tls import trust
 from sixfold.waits import Wait
+
+if TYPE_CHECKING:
+    import ssl
+
+_TIMEOUT_S = 60.0
 
 
 async def call(data_dir: Path, service: str, method: str, /, **parameters: Any) -> dict[str, Any]:
@@ -31,6 +39,9 @@ async def call(data_dir: Path, service: str, method: str, /, **parameters: Any) 
     try:
         with Wait(f"waiting for the gateway at {system.gateway_url}"):
             client = await asyncio.to_thread(_create_client, service, system.gateway_url, token)
+            if system.gateway_url.startswith("https:"):
+                context = trust.create_context(system.gateway_url, data_dir)
+                client.meta.events.register("before-send", functools.partial(_send_over_tls, context))
             response = await asyncio.to_thread(_send, client, method, arguments)
     except ClientError as error:
         details = error.response.get("Error", {})
@@ -58,6 +69,22 @@ def _create_client(service: str, url: str, token: str) -> Any:
         aws_secret_access_key=token,
         config=config,
     )
+
+
+def _send_over_tls(context: ssl.SSLContext, request: Any, **_: object) -> Any:
+    """Sends a request in place of botocore, which accepts no TLS context and trusts only complete chains."""
+    import httpx
+    import urllib3
+    from botocore.awsrequest import AWSResponse
+    from botocore.exceptions import HTTPClientError
+
+    try:
+        with httpx.Client(verify=context, timeout=_TIMEOUT_S, trust_env=False) as http:
+            response = http.request(request.method, request.url, headers=dict(request.headers), content=request.body)
+    except httpx.HTTPError as error:
+        raise HTTPClientError(error=error) from error
+    body = urllib3.HTTPResponse(io.BytesIO(response.content), preload_content=False)
+    return AWSResponse(request.url, response.status_code, response.headers, body)
 
 
 def _send(client: Any, method: str, arguments: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
+from sixfold.tls import settings as tls_settings
 from sixfold_functions.aws import paging
 from sixfold_functions.catalog import Change, Entries, Store
 from sixfold_functions.iam import client as iam
@@ -104,7 +105,7 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         """The gateway's address, for URLs in a response. Empty if no gateway has ever been started."""
         if self.gateway is not None:
             return self.gateway.url
-        return system_file.read_gateway_url(self.process.data_dir) or ""
+        return tls_settings.get_public_url() or system_file.read_gateway_url(self.process.data_dir) or ""
 
     async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
         """Writes this call to the audit trail with `audit_details` and `details`. See `ApiCall.record`."""

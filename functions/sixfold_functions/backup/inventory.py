@@ -13,7 +13,7 @@ _EXCLUDED = re.compile(
     # backed up in another way
       bus | kms | volume | backups | volume-[^/]*
     # belong to one machine or one run
-    | backup | run | logs | members | handling | tables | restoring | lost\+found | [^/]*\.log
+    | backup | run | logs | members | handling | tables | tls | restoring | lost\+found | [^/]*\.log
     | \.?(system|gateway|clock)\.json[^/]* | deploy/(instances|balancers) | pipeline/(scratch|caches)
     | pipeline/builds/[^/]+/(?!(log|tests\.json|result\.json)$)[^/]+
     # a database is rebuilt from its volume

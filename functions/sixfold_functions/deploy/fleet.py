@@ -28,6 +28,8 @@ from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.supervisor import control
+from sixfold.tls import settings as tls_settings
+from sixfold.tls import trust
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.deploy import catalog, plan, registration, signed_command
 from sixfold_functions.deploy.entries import ADDRESS_TAG, ZONE_TAG, Fleet, Instance, normalize_ip_address
@@ -245,12 +247,15 @@ async def _run(process: Process, fleet: Fleet, command: str, instance: str, **va
 
     Returns the last line of the command's output. Raises FleetError.
     """
+    url = tls_settings.get_public_url() or system_file.read_gateway_url(process.data_dir) or ""
+    ca_file = trust.get_ca_path(process.data_dir).absolute()
     environment = {
         **os.environ,
         **variables,
         "INSTANCE_ID": instance,
         "FLEET_NAME": fleet.name,
-        "GATEWAY_URL": system_file.read_gateway_url(process.data_dir) or "",
+        "GATEWAY_URL": url,
+        "CA_FILE": str(ca_file) if ca_file.exists() else "",
         "CREDENTIAL_FILE": str(registration.ensure_credential(process.data_dir, instance).absolute()),
         "PUBLIC_KEY_FILE": str(signed_command.ensure_key_pair(process.data_dir).absolute()),
     }

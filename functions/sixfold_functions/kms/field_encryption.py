@@ -16,6 +16,7 @@ from sixfold.bus.base import BusError
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
 from sixfold_functions.kms import data_key_cache
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
@@ -127,9 +128,10 @@ class RoleKeys:
         if not url:
             raise encryption.KeyServiceUnavailableError(
                 f"no gateway is running for {process.data_dir}, but encrypted fields need a session that it issues; "
-                f"start it with `sixfold up`, or set {PREFIX}GATEWAY_URL=http://HOST:6480"
+                f"start it with `sixfold up`, or set {PREFIX}GATEWAY_URL=https://HOST:6480"
             )
-        async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
+        context = trust.create_context(url, process.data_dir)
+        async with httpx.AsyncClient(base_url=url, verify=context, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
             if self._settings.token_file is not None:
                 token = _read_token(self._settings.token_file)
                 return await assume_role(http, role=self._settings.role, token=token, duration_s=SESSION_S)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from pathlib import Path
 
 import httpx
 import structlog
@@ -19,6 +20,7 @@ from sixfold import errors, zones
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
 from sixfold.process import Process
+from sixfold.tls import authority, trust
 from sixfold_functions.root_key import replication, root_key, vault
 
 PATH = "/zones/key-set"
@@ -61,20 +63,29 @@ async def run(process: Process) -> None:
         raise errors.UsageError(f"kms.sync runs outside the home zone; set {zones.HOME_URL}")
     vault.harden()
     log, last_error = structlog.get_logger(), ""
-    async with httpx.AsyncClient(base_url=zones.get_home_url(), timeout=TIMEOUT_S) as home:
-        while not process.stopping.is_set():
-            try:
+    while not process.stopping.is_set():
+        try:
+            async with open_client(process.data_dir) as home:
                 while await fetch(process, home):  # the next request tells the home zone that it is stored
                     log.info("stored the key set of the home zone", action="kms.sync.stored")
-                last_error = ""
-            except (errors.SixfoldError, httpx.HTTPError) as error:
-                if (text := str(error) or type(error).__name__) != last_error:
-                    log.warning("cannot get the key set of the home zone", action="kms.sync.failed", error=text)
-                last_error = text
-            if has_copy := replication.is_copy(process.data_dir):
-                process.ready()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.stopping.wait(), SYNC_INTERVAL_S if has_copy else JOIN_INTERVAL_S)
+            last_error = ""
+        except (errors.SixfoldError, httpx.HTTPError) as error:
+            if (text := str(error) or type(error).__name__) != last_error:
+                log.warning("cannot get the key set of the home zone", action="kms.sync.failed", error=text)
+            last_error = text
+        if has_copy := replication.is_copy(process.data_dir):
+            process.ready()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(process.stopping.wait(), SYNC_INTERVAL_S if has_copy else JOIN_INTERVAL_S)
+
+
+def open_client(data_dir: Path) -> httpx.AsyncClient:
+    """Returns a client for the home zone. It also trusts the CA that derives from the zones' secret."""
+    url = zones.get_home_url()
+    context = trust.create_context(url, None)
+    zones_ca = authority.open_authority(data_dir).certificate
+    context.load_verify_locations(cadata=authority.to_pem([zones_ca]).decode())
+    return httpx.AsyncClient(base_url=url, verify=context, timeout=TIMEOUT_S)
 
 
 async def fetch(process: Process, home: httpx.AsyncClient) -> bool:

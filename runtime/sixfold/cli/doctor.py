@@ -27,6 +27,8 @@ from sixfold.cli import base, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
 from sixfold.files import system_file
 from sixfold.supervisor import control, formats, listener, plan
+from sixfold.tls import settings as tls_settings
+from sixfold.tls import trust
 from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
@@ -74,6 +76,7 @@ async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
             "formats": functools.partial(_check_formats, settings),
             "processes": system.check_processes,
             "port": functools.partial(system.check_port, port),
+            "tls": functools.partial(check_certificates, settings.data_dir, clocks.SystemClock()),
             "bus": system.check_connection,
             "functions": system.check_functions,
             "topics": system.check_topics,
@@ -156,6 +159,30 @@ def check_disk(data_dir: Path) -> Iterator[Problem]:
         yield Problem(text, fix, is_warning=free_bytes >= FREE_BYTES_MIN)
     if stats.f_files and stats.f_favail < FREE_FILES_MIN:  # file systems without a limit report no inodes
         yield Problem(f"the disk of {data_dir} has room for {stats.f_favail} more files", fix)
+
+
+def check_certificates(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]:
+    """Finds files of `--tls-cert` and `--tls-key` that cannot be used, and certificates that expire soon.
+
+    Generated certificates need no check, because the gateway renews them.
+    """
+    system = system_file.read_if_running(data_dir)
+    if system is None:
+        tls = tls_settings.read({})
+    else:
+        tls = tls_settings.TlsSettings(certificate_file=system.tls_certificate_file, key_file=system.tls_key_file)
+    if not tls.certificate_file:
+        return
+    from sixfold.tls import certificates  # slow to import
+
+    chain = [] if system is None else [certificates.read_served_certificate(data_dir)]
+    try:
+        chain += certificates.read_chain(tls)
+    except certificates.CertificateError as error:
+        yield Problem.from_error(error)
+    for description, is_valid in certificates.find_expiry_problems(chain, clock.now()):
+        fix = f"put a valid one into {tls.certificate_file}; the gateway loads it without a restart"
+        yield Problem(description, fix, is_warning=is_valid)
 
 
 def _check_formats(settings: base.Settings) -> Iterator[Problem]:
@@ -267,7 +294,11 @@ class _SystemChecks:
 
         signature = OperatorSignature(self._settings.data_dir)
         client = httpx.AsyncClient(
-            base_url=status.gateway_url, auth=signature, timeout=CHECK_TIMEOUT_S, trust_env=False
+            base_url=status.gateway_url,
+            auth=signature,
+            timeout=CHECK_TIMEOUT_S,
+            trust_env=False,
+            verify=trust.create_context(status.gateway_url, self._settings.data_dir),
         )
         async with client:
             statuses = (await functions.fetch_status(client)).functions

@@ -252,8 +252,9 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
     import http.client
 
     from sixfold import credentials, sigv4
+    from sixfold.tls import trust
 
-    host = system.gateway_url.removeprefix("http://")
+    scheme, _, host = system.gateway_url.partition("://")
     secret = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     headers = sigv4.build_auth_headers(
         credentials.BOOTSTRAP.removesuffix(".token"),
@@ -265,6 +266,9 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
         clocks.SystemClock().now(),
     )
     connection = http.client.HTTPConnection(host, timeout=5)
+    if scheme == "https":
+        context = trust.create_context(system.gateway_url, data_dir)
+        connection = http.client.HTTPSConnection(host, timeout=5, context=context)
     try:
         connection.request("GET", "/functions", headers=headers)
         response = msgspec.json.decode(connection.getresponse().read(), type=_FunctionsResponse)

@@ -32,6 +32,8 @@ from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, formats, function_processes, plan, spawn, supervisor
 from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
+from sixfold.tls import settings as tls_settings
+from sixfold.tls import trust
 from sixfold.waits import Wait
 
 if TYPE_CHECKING:
@@ -298,8 +300,25 @@ def up(
         int, typer.Option("--port", min=0, max=65535, help="Port of the gateway; 0 for any free port.")
     ] = plan.PORT,
     host: Annotated[
-        str, typer.Option("--host", help="Address of the gateway. Change it only in containers.")
+        str, typer.Option("--host", help="Address of the gateway. Beyond loopback it serves TLS.")
     ] = plan.HOST,
+    tls: Annotated[
+        str | None,
+        typer.Option(
+            "--tls",
+            help="auto: TLS beyond loopback or with a certificate. on: always. proxy: never; a proxy terminates it.",
+            show_default="auto",
+        ),
+    ] = None,
+    tls_cert: Annotated[
+        str | None,
+        typer.Option(
+            "--tls-cert",
+            help="PEM file with the gateway's certificate chain. It is reloaded.",
+            show_default="generated",
+        ),
+    ] = None,
+    tls_key: Annotated[str | None, typer.Option("--tls-key", help="PEM file with the key of --tls-cert.")] = None,
     gateways: Annotated[
         int,
         typer.Option(
@@ -329,6 +348,7 @@ def up(
         bus_url=cli_settings.bus_url,
         host=host,
         port=port,
+        tls=tls_settings.read({"tls": tls, "tls-cert": tls_cert, "tls-key": tls_key}),
         gateways=gateways,
         without=tuple(without or ()),
         only=cli_settings.only,
@@ -337,6 +357,7 @@ def up(
     if dashboard and plan.GATEWAY.name in settings.without:
         raise UsageError("--dashboard needs the gateway; omit --without gateway")
     zones.check(settings.bus_url)
+    tls_settings.get_public_url()  # rejects an invalid one here, and not in the gateway
     if zones.get_home_url():
         settings = plan.adapt_outside_home(settings, capability.discover())
     server = None
@@ -435,6 +456,8 @@ def print_summary(status: SystemStatus, settings: plan.Settings) -> None:
     table = Table.grid(padding=(0, 2))
     table.add_row("App", escape(", ".join(settings.apps)) or "none; for your own functions, give --app or SIXFOLD_APP")
     table.add_row("Gateway", status.gateway_url)
+    if bundle := trust.find_bundle(status.gateway_url, data_dir):
+        table.add_row("TLS", escape(f"AWS_CA_BUNDLE={bundle}; for other machines: sixfold tls ca"))
     table.add_row("Bus", escape(status.bus_url))
     table.add_row("Data", escape(str(data_dir)))
     table.add_row("Credential", escape(str(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)))

@@ -23,7 +23,7 @@ from sixfold.files import private_files
 
 T = TypeVar("T")
 
-RUNTIME: tuple[str, ...] = ("sixfold.clock_guard:FILE",)
+RUNTIME: tuple[str, ...] = ("sixfold.clock_guard:FILE", "sixfold.tls.settings:CA_SECRET")
 """`module:attribute` of the runtime's own state files."""
 _HEADER = b'{"crc32":"%08x",'
 _HEADER_BYTES = len(_HEADER % 0)

@@ -43,6 +43,9 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     """Process id of the supervisor."""
     bus_url: str
     gateway_url: str
+    tls_certificate_file: str = ""
+    tls_key_file: str = ""
+    """The files of `--tls-cert` and `--tls-key`."""
     processes: dict[str, int] = {}
     """Process ids of the children by name."""
     functions: tuple[DeclaredFunction, ...] = ()

@@ -8,10 +8,8 @@ from collections.abc import Mapping
 from urllib.parse import urlsplit
 
 from sixfold.gateway.problems import Problem
+from sixfold.tls import settings as tls_settings
 
-NAMES_VARIABLE = "SIXFOLD_GATEWAY_NAMES"
-"""Names that the gateway accepts in the `Host` header besides its own, separated by commas: of a proxy, a container or
-in DNS."""
 _HOST_CHARS_MAX = 255
 
 
@@ -21,9 +19,9 @@ class HostNames:
     def __init__(self, environment: Mapping[str, str], url: str) -> None:
         """Accepts loopback names, this machine's name, the host in `url`, and the names that `environment` adds.
 
-        `url` is the gateway's address for local clients.
+        `url` is the gateway's address.
         """
-        added = [name.strip() for name in environment.get(NAMES_VARIABLE, "").split(",")]
+        added = tls_settings.parse_names(environment)
         names = ("localhost", "127.0.0.1", "::1", socket.gethostname(), urlsplit(url).hostname or "", *added)
         self._names = frozenset(name.lower() for name in names if name)
 
@@ -42,7 +40,7 @@ class HostNames:
             raise Problem(
                 421,
                 f"expected one of the gateway's own names, found {name!r} in the Host header; use the "
-                f"gateway's address, or add the name to {NAMES_VARIABLE} (separated by commas) where the "
+                f"gateway's address, or add the name to {tls_settings.NAMES} (separated by commas) where the "
                 "gateway is started",
             )
 

@@ -14,7 +14,7 @@ from sixfold.gateway.routes import BODY_TIMEOUT_S
 # For the request line and separators, in addition to the headers.
 _HEAD_BYTES_MAX = auth.HEADER_BYTES_MAX + 16 * 1024
 HEADER_TIMEOUT_S = 10.0
-"""A request's headers must arrive within this time after the connection or the last response."""
+"""A request's headers must arrive within this time after the last response, or after the connection with its handshake."""
 UNAUTHENTICATED_TIMEOUT_S = 60.0
 """For unauthenticated clients: maximum time from the connection or the last response to the end of the next response.
 
@@ -24,6 +24,8 @@ UNAUTHENTICATED_CONNECTIONS_MAX = 512
 """Maximum number of connections of unauthenticated clients. One more closes the oldest.
 
 Many systems allow 1,024 open files per process, which leaves as many for authenticated clients."""
+_CLOSE_NOTIFY_TIMEOUT_S = 0.5
+"""When the gateway stops, it waits this long for a client to confirm the end of TLS. Idle clients never do."""
 PIPELINED_MAX = 4
 """Maximum number of requests that wait behind a running one. If more arrive, the last of these closes the connection.
 
@@ -39,6 +41,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     Connections that were authenticated later stay here until it is their turn to be closed. Then they are only removed.
     """
+    _handshake: asyncio.Task[None] | None = None
+    """The task that opens a connection on a port with TLS, until the connection is open."""
     _is_authenticated = False
     _waits_since_s = 0.0
     """Time of the connection or of the last response."""
@@ -50,12 +54,39 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        if self._handshake is None:
+            self._admit()
+        self._handshake = None
+
+    def begin_handshake(self, handshake: asyncio.Task[None]) -> None:
+        """Applies the limits on time and unauthenticated clients while the task `handshake` opens this connection."""
+        self._handshake = handshake
+        handshake.add_done_callback(self._on_handshake_end)
+        self._admit()
+
+    def _on_handshake_end(self, _handshake: asyncio.Task[None]) -> None:
+        if self._handshake is not None:  # it has failed
+            self.unauthenticated.pop(self, None)
+
+    def abort(self) -> None:
+        """Closes the connection immediately, also during its handshake."""
+        if self._handshake is not None:
+            self._handshake.cancel()
+        else:
+            self.transport.abort()
+
+    def shutdown(self) -> None:
+        super().shutdown()
+        if self.scheme == "https" and self.transport.is_closing():
+            self.loop.call_later(_CLOSE_NOTIFY_TIMEOUT_S, self.abort)
+
+    def _admit(self) -> None:
         self._waits_since_s = self.clock.monotonic()
         self.unauthenticated[self] = None
         if len(self.unauthenticated) > UNAUTHENTICATED_CONNECTIONS_MAX:
             oldest, _ = self.unauthenticated.popitem(last=False)
             if not oldest.is_authenticated():
-                oldest.transport.abort()
+                oldest.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.unauthenticated.pop(self, None)
@@ -81,7 +112,7 @@ class BoundedProtocol(HttpToolsProtocol):
         if is_late and is_authenticated:
             self.transport.close()
         elif is_late:
-            self.transport.abort()  # an unauthenticated client must also read the response in time
+            self.abort()  # an unauthenticated client must also read the response in time
 
     def on_response_complete(self) -> None:
         self.is_authenticated()  # the next request has its own scope

@@ -66,7 +66,7 @@ class Gateway:
     process: Process
     """Context of the gateway's process: bus, data directory, clock, registry, shared resources."""
     url: str
-    """Address of the gateway, for example `http://127.0.0.1:6480`."""
+    """Address of the gateway for the URLs that it hands out: SIXFOLD_PUBLIC_URL, or one like `http://127.0.0.1:6480`."""
     functions: Mapping[str, AnyFunction] = field(default_factory=dict)
     """All functions by name, those of capabilities and the user's own."""
     on_start: list[Callable[[], Awaitable[None]]] = field(default_factory=list)

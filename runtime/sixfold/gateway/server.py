@@ -9,8 +9,8 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import uvicorn
@@ -18,10 +18,16 @@ import uvicorn
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.catalog import Catalog, load_catalog
+from sixfold.gateway import tls_port
 from sixfold.gateway.app import create_app
 from sixfold.gateway.http_protocol import BoundedProtocol, create_protocol_class
+from sixfold.gateway.login_limit import LoginLimit
 from sixfold.process import Process
 from sixfold.supervisor import entrypoint, listener, plan
+from sixfold.tls import settings as tls_settings
+
+if TYPE_CHECKING:
+    from sixfold.tls.certificates import ServerCertificates
 
 ACCEPT_PAUSE_S = 0.001
 """Wait after each accepted connection: the event loop's shortest wait, and ten times what a gateway needs to wake
@@ -31,11 +37,11 @@ _RETRY_DELAY_S = 1.0
 
 
 async def accept_connections(
-    listen: socket.socket, protocol: Callable[[], asyncio.Protocol], clock: clocks.Clock
+    listen: socket.socket, connect: Callable[[socket.socket], Awaitable[None]], clock: clocks.Clock, pause_s: float
 ) -> None:
-    """Accepts connections on the socket `listen` until cancelled.
+    """Accepts connections on the socket `listen` and passes them to `connect`, until cancelled.
 
-    Waits briefly after each connection, so that other gateways on the same socket can accept the next connection. A
+    Waits `pause_s` after each connection, so that other gateways on the same socket can accept the next connection. A
     client opens its connections at once and keeps them, so a gateway that accepted all of them would get all of its
     work. The processes share one socket instead of using SO_REUSEPORT, so that no connection waits for a stopped
     gateway.
@@ -44,8 +50,8 @@ async def accept_connections(
     while True:
         try:
             connection, _ = await loop.sock_accept(listen)
-            await loop.connect_accepted_socket(protocol, connection)
-            await clock.sleep(ACCEPT_PAUSE_S)
+            await connect(connection)
+            await clock.sleep(pause_s)
         except Exception as error:  # an error with one connection must not affect the next one
             structlog.get_logger().warning(
                 "a connection could not be accepted", action="not_accepted", error=str(error)
@@ -68,6 +74,7 @@ async def run(process: Process, *, catalog: Catalog | None = None) -> None:
     `catalog` has the capabilities and functions to serve; by default, all that are installed.
     """
     catalog = catalog or load_catalog()
+    tls = tls_settings.read(process.options)
     with contextlib.ExitStack() as stack:
         listen = entrypoint.get_listening_socket(os.environ)
         if listen is None:
@@ -78,9 +85,17 @@ async def run(process: Process, *, catalog: Catalog | None = None) -> None:
             listen = stack.enter_context(listener.open_listener(process.options.get("host", plan.HOST), port))
         else:
             stack.enter_context(listen)
-        app = create_app(
-            process, catalog.capabilities, listener.get_local_url(listen), functions=catalog.user_functions
-        )
+        has_tls = tls.is_enabled(listen.getsockname()[0])
+        local_url = listener.get_local_url(listen, has_tls=has_tls)
+        url = tls_settings.get_public_url() or local_url
+        app = create_app(process, catalog.capabilities, url, functions=catalog.user_functions)
+        app = LoginLimit(app, process.clock)
+        certificates = None
+        if has_tls:
+            from sixfold.tls.certificates import ServerCertificates  # slow to import
+
+            certificates = ServerCertificates(tls, process.data_dir, local_url, process.clock)
+            app = tls_port.RequireTls(app)
         config = uvicorn.Config(
             app,
             http=create_protocol_class(process.clock),
@@ -95,7 +110,7 @@ async def run(process: Process, *, catalog: Catalog | None = None) -> None:
             limit_concurrency=CONNECTIONS_MAX,
             timeout_graceful_shutdown=_DRAIN_S,
         )
-        server = _Server(config, process)
+        server = _Server(config, process, certificates)
         serving = asyncio.create_task(server.serve(sockets=[listen]))
         stop_requested = asyncio.create_task(process.stopping.wait())
         await asyncio.wait((serving, stop_requested), return_when=asyncio.FIRST_COMPLETED)
@@ -105,34 +120,40 @@ async def run(process: Process, *, catalog: Catalog | None = None) -> None:
 
 
 class _Server(uvicorn.Server):
-    """A uvicorn server that leaves signals to the process and shares its socket with other gateways."""
+    """A uvicorn server that leaves signals to the process, shares its socket with other gateways, and limits handshakes."""
 
-    def __init__(self, config: uvicorn.Config, process: Process) -> None:
+    def __init__(self, config: uvicorn.Config, process: Process, certificates: ServerCertificates | None) -> None:
         super().__init__(config)
         self._process = process
+        self._certificates = certificates
         self._accepting: list[asyncio.Task[None]] = []
+        self._handshakes: dict[asyncio.Task[None], BoundedProtocol] = {}
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         yield
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        shared = sockets if sockets and "number" in self._process.options else []
-        await super().startup([] if shared else sockets)
+        is_shared = "number" in self._process.options
+        own_sockets = sockets if sockets and (is_shared or self._certificates) else []
+        await super().startup([] if own_sockets else sockets)
         if self.should_exit:
             return
-        for listener_socket in shared:
+        pause_s = ACCEPT_PAUSE_S if is_shared else 0.0
+        for listener_socket in own_sockets:
             listener_socket.setblocking(False)
-            accept_loop = accept_connections(listener_socket, self._create_protocol, self._process.clock)
+            accept_loop = accept_connections(listener_socket, self._connect, self._process.clock, pause_s)
             self._accepting.append(asyncio.create_task(accept_loop, name="accept connections"))
         self._process.ready()
 
     async def main_loop(self) -> None:
         while not await self.on_tick(0):
             now_s = self._process.clock.monotonic()
-            for connection in tuple(self.server_state.connections):
+            for connection in (*self.server_state.connections, *self._handshakes.values()):
                 if isinstance(connection, BoundedProtocol):
                     connection.close_if_late(now_s)
+            if self._certificates is not None:
+                await asyncio.to_thread(self._certificates.refresh)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(clocks.compute_tick_delay_s(now_s, _TICK_S)):
                     await self._process.stopping.wait()
@@ -142,12 +163,26 @@ class _Server(uvicorn.Server):
         for task in self._accepting:
             task.cancel()
         await asyncio.gather(*self._accepting, return_exceptions=True)
+        for task in self._handshakes:
+            task.cancel()
+        await asyncio.gather(*self._handshakes, return_exceptions=True)
         await super().shutdown(sockets)
 
-    def _create_protocol(self) -> asyncio.Protocol:
+    async def _connect(self, connection: socket.socket) -> None:
+        """Starts to serve an accepted socket. Does not wait for the client."""
+        protocol = self._create_protocol()
+        if self._certificates is None:
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, connection)
+            return
+        handshake = asyncio.create_task(tls_port.open_connection(connection, protocol, self._certificates))
+        self._handshakes[handshake] = protocol
+        handshake.add_done_callback(self._handshakes.pop)
+        protocol.begin_handshake(handshake)
+
+    def _create_protocol(self) -> BoundedProtocol:
         """Creates the asyncio protocol object for a new HTTP connection, as uvicorn's own listeners do."""
         protocol_type: Any = self.config.http_protocol_class
-        connection: asyncio.Protocol = protocol_type(
+        connection: BoundedProtocol = protocol_type(
             config=self.config, server_state=self.server_state, app_state=self.lifespan.state
         )
         return connection

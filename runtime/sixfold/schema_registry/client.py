@@ -28,6 +28,7 @@ from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError
 from sixfold.schema_registry.settings import EMBEDDED, RegistrySettings
+from sixfold.tls import trust
 from sixfold_events import canonical
 
 CONTENT_TYPE = "application/vnd.schemaregistry.v1+json"
@@ -194,8 +195,12 @@ class RegistryClient:
     @functools.cached_property
     def _http(self) -> httpx.AsyncClient:
         settings = self._settings
+        recorded = system_file.read(self._data_dir) if self._data_dir and EMBEDDED in settings.urls else None
         try:
-            context = ssl.create_default_context(cafile=settings.ca_file or None)
+            if recorded is not None and recorded.gateway_url.startswith("https:"):
+                context = trust.create_context(recorded.gateway_url, self._data_dir, ca_file=settings.ca_file)
+            else:
+                context = ssl.create_default_context(cafile=settings.ca_file or None)
             if settings.certificate_file:
                 context.load_cert_chain(settings.certificate_file, settings.key_file or None)
         except (OSError, ssl.SSLError) as error:

@@ -62,9 +62,10 @@ def _is_sixfold(host: str, port: int) -> bool:
     return isinstance(health, dict) and health.keys() >= {"status", "bus", "processes"}
 
 
-def get_local_url(listen: socket.socket) -> str:
+def get_local_url(listen: socket.socket, *, has_tls: bool = False) -> str:
     """The URL with which local clients reach the socket."""
     host, port = listen.getsockname()[:2]
     if host in ("0.0.0.0", "::"):  # noqa: S104 (compared, not bound)
         host = "127.0.0.1"
-    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+    scheme = "https" if has_tls else "http"
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import spawn
+from sixfold.tls import settings as tls_settings
 
 HOST = "127.0.0.1"
 PORT = 6480
@@ -30,7 +31,9 @@ async def run_gateway(process: Process, catalog: Catalog | None = None) -> None:
     await resolve("sixfold.gateway.server:run")(process, catalog=catalog)  # the gateway imports the supervisor
 
 
-GATEWAY = services.service(name="gateway", options=("host", "port", "number"))(run_gateway)
+GATEWAY = services.service(name="gateway", options=("host", "port", "number"), settings=tls_settings.OPTIONS)(
+    run_gateway
+)
 FUNCTIONS = "functions"
 ALL = "--all"
 WITHOUT = "without"
@@ -44,9 +47,10 @@ class Settings:
     data_dir: Path
     bus_url: str = "embedded:"
     host: str = HOST
-    """Address of the gateway. Loopback, unless the network of a container isolates it."""
+    """Address of the gateway."""
     port: int = PORT
     """Port of the gateway; 0 selects a free one."""
+    tls: tls_settings.TlsSettings = field(default_factory=tls_settings.TlsSettings)
     gateways: int = 1
     """Number of gateway processes that share the port. Each can use one CPU core."""
     without: tuple[str, ...] = ()
@@ -122,7 +126,8 @@ def plan(
     specs += [ProcessSpec(name=f"{FUNCTIONS}.{name}", command=run_command(settings, name)) for name in own_functions]
     numbers = range(1, settings.gateways + 1) if settings.gateways > 1 else ()
     for options in [{"number": str(number)} for number in numbers] or [{}]:
-        specs.append(msgspec.structs.replace(_build_spec(settings, GATEWAY, options), listens=True))
+        spec = _build_spec(settings, GATEWAY, options | settings.tls.to_options())
+        specs.append(msgspec.structs.replace(spec, listens=True))
     selected = [spec for spec in specs if not any(_matches(spec.name, name) for name in settings.without)]
     return tuple(sorted(selected, key=lambda spec: (spec.stage, spec.name)))
 

@@ -16,7 +16,7 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, clock_guard, credentials, errors
+from sixfold import bus, clock_guard, credentials, errors, zones
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
 from sixfold.files import system_file
@@ -99,7 +99,10 @@ class Supervisor:
             await stack.enter_async_context(_hold_supervisor_lock(data_dir, self._clock))
             await self._wait_for_previous_processes()
             listen = stack.enter_context(listener.open_listener(settings.host, settings.port))
-            self._gateway_url = listener.get_local_url(listen)
+            has_tls = settings.tls.is_enabled(listen.getsockname()[0])
+            self._gateway_url = listener.get_local_url(listen, has_tls=has_tls)
+            if has_tls:
+                self._prepare_tls()
             await stack.enter_async_context(self._spawner)
             self._bus = await stack.enter_async_context(self._open_bus())
             formats.record(data_dir)
@@ -116,6 +119,16 @@ class Supervisor:
             stack.push_async_callback(_cancel_and_wait, asyncio.create_task(self._start_all()))
             await self.stopping.wait()
             _notify(self._status_listener.on_stopping)
+
+    def _prepare_tls(self) -> None:
+        """Checks the gateway's certificate, and writes the files that its clients trust before any of them starts."""
+        from sixfold.tls import certificates  # slow to import
+
+        settings = self._settings
+        if not zones.get_home_url():
+            certificates.ServerCertificates(settings.tls, settings.data_dir, self._gateway_url, self._clock)
+        elif settings.tls.certificate_file:  # the zones' secret may not exist yet, so the gateway writes the files
+            certificates.read_chain(settings.tls)
 
     def status(self) -> control.SystemStatus:
         """Returns the system's addresses and the status of each process, as `sixfold status` shows them."""
@@ -237,6 +250,8 @@ class Supervisor:
             pid=os.getpid(),
             bus_url=self._settings.bus_url,
             gateway_url=self._gateway_url,
+            tls_certificate_file=self._settings.tls.certificate_file,
+            tls_key_file=self._settings.tls.key_file,
             processes=pids,
             functions=self._catalog.declared,
         )

@@ -114,7 +114,27 @@ class SixfoldContainer(DockerContainer):
     @property
     def url(self) -> str:
         """Address of the gateway."""
-        return f"http://127.0.0.1:{self._port}"
+        return f"https://127.0.0.1:{self._port}"
+
+    @property
+    def ca_file(self) -> str:
+        """A file with the gateway's certificate authority, for `verify=` of boto3 or GIT_SSL_CAINFO."""
+        path = Path(self._directory.name) / "ca.pem"
+        if not path.exists():
+            code, output = self.exec("cat /data/tls/ca.pem")
+            assert code == 0, output
+            path.write_bytes(output)
+        return str(path)
+
+    def start(self) -> Self:
+        """Starts the container, and waits until the gateway is healthy."""
+        self._directory = tempfile.TemporaryDirectory()
+        return super().start()
+
+    def stop(self, force: bool = True, delete_volume: bool = True) -> None:
+        """Removes the container, and `ca_file`."""
+        with self._directory:
+            super().stop(force, delete_volume)
 
     @property
     def token(self) -> str:
@@ -125,8 +145,8 @@ class SixfoldContainer(DockerContainer):
 
     @property
     def credentials(self) -> dict[str, str]:
-        """The operator's access key, as arguments of `boto3.client`."""
-        return {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self.token}
+        """The operator's access key and the certificate authority, as arguments of `boto3.client`."""
+        return {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self.token, "verify": self.ca_file}
 
 
 def _find_free_port() -> int:

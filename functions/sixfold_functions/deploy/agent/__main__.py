@@ -29,6 +29,7 @@ def main() -> int:
     )
     for option, help_text in _OPTIONS.items():
         parser.add_argument(option, required=True, help=help_text)
+    parser.add_argument("--ca-file", default="", help="file with the gateway's certificate authority (ca.pem)")
     settings = Settings(**vars(parser.parse_args()))
     agent = Agent(settings._replace(directory=os.path.abspath(settings.directory)), log=_log, ready=_on_ready)
     for signal_number in (signal.SIGTERM, signal.SIGINT):

@@ -60,16 +60,29 @@ class CredentialsEndpoint:
                 file.write(self._token)
                 if uid is not None:
                     os.fchown(file.fileno(), uid, -1)
+        url = self._connection.url()
         return {
+            **(self._write_ca_bundle() if url.startswith("https:") else {}),
             "AWS_CONTAINER_CREDENTIALS_FULL_URI": f"http://127.0.0.1:{self.port}{_PATH.decode()}",
             "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": str(path.resolve()),
-            "AWS_ENDPOINT_URL": self._connection.url(),
+            "AWS_ENDPOINT_URL": url,
             "AWS_REGION": REGION,
             "AWS_DEFAULT_REGION": REGION,
             # AWS SDKs prefer the keys in a user's own files to those of a role, so hide these files.
             "AWS_CONFIG_FILE": os.devnull,
             "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
         }
+
+    def _write_ca_bundle(self) -> dict[str, str]:
+        """Copies the agent's `--ca-file` to where the scripts of all users can read it. Returns its variable."""
+        ca_pem = self._connection.read_ca()
+        if not ca_pem:
+            return {}
+        path = self._directory / "ca.pem"
+        if not path.exists():
+            path.write_text(ca_pem)
+            path.chmod(0o644)
+        return {"AWS_CA_BUNDLE": str(path.resolve())}
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a new connection, or closes it if there are too many."""

@@ -6,9 +6,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import http.client
 import json
+import ssl
 import time
 import urllib.parse
 from collections.abc import Iterator, Sequence
@@ -110,15 +112,36 @@ class Connection:
                 url = urllib.parse.urlsplit(self.url())
                 target = url.path.rstrip("/") + target
                 headers = self._sign(method, url.netloc, target, body)
-                connection_type = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
-                connection = connection_type(url.netloc, timeout=wait_s + RESPONSE_TIMEOUT_S)
+                connection = self._connect(url, wait_s + RESPONSE_TIMEOUT_S)
                 stack.callback(connection.close)
                 connection.request(method, target, body, {**headers, "Connection": "close"})
                 response = stack.enter_context(connection.getresponse())
+            except ssl.SSLCertVerificationError as error:
+                raise UnreachableError(
+                    f"the gateway's certificate is not trusted ({error.verify_message}); check the name in --gateway, "
+                    "and that --ca-file has the output of `sixfold tls ca`"
+                ) from error
             except (OSError, ValueError, http.client.HTTPException) as error:
                 raise UnreachableError(f"the gateway does not respond: {error}") from error
             _check_status(response)
             yield response
+
+    def _connect(self, url: urllib.parse.SplitResult, timeout_s: float) -> http.client.HTTPConnection:
+        if url.scheme != "https":
+            return http.client.HTTPConnection(url.netloc, timeout=timeout_s)
+        context = _create_tls_context(self.read_ca())
+        return http.client.HTTPSConnection(url.netloc, timeout=timeout_s, context=context)
+
+    def read_ca(self) -> str:
+        """Returns the content of `--ca-file`; empty without that option. The file may change while the agent runs."""
+        path = self._settings.ca_file
+        if not path:
+            return ""
+        try:
+            with open(path, encoding="ascii", errors="ignore") as file:
+                return file.read()
+        except OSError as error:
+            raise UnreachableError(f"cannot read {path} ({error.strerror}); `sixfold tls ca` prints it") from error
 
     def _sign(self, method: str, host: str, target: str, body: bytes) -> dict[str, str]:
         """Returns the headers of a request, with its signature. `target` is the path with the query string."""
@@ -137,6 +160,17 @@ class Connection:
             raise UnreachableError(
                 f"no credential at {self._settings.credential} ({error.strerror}); `sixfold deploy register` creates it"
             ) from error
+
+
+@functools.lru_cache(maxsize=1)
+def _create_tls_context(ca_pem: str) -> ssl.SSLContext:
+    """Returns a context that trusts `ca_pem` and the machine's authorities, which are slow to load."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.load_default_certs()
+    if ca_pem:
+        context.load_verify_locations(cadata=ca_pem)
+    return context
 
 
 def _read(response: http.client.HTTPResponse, bytes_max: int) -> bytes:

@@ -189,10 +189,12 @@ def build_sandbox(
     for path in (directory.home, directory.temporary):
         path.mkdir(mode=0o700, exist_ok=True)
     token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+    # The CA is beside the token. AWS_CA_BUNDLE is not used here, because a deployment can set it to any path.
+    aws_files = [Path(token), Path(token).with_name("ca.pem")] if token else []
     return build_wrapper(
         data_dir,
         directory.temporary,
-        readable=[Path(token)] if token else [],
+        readable=[path for path in aws_files if path.exists()],
         writable=[archive, directory.root, directory.home],
         survives_parent=True,
     )

@@ -11,6 +11,7 @@ from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.supervisor.supervisor_channel import HEARTBEAT_INTERVAL_S, HEARTBEAT_TIMEOUT_S
+from sixfold.tls import trust
 from sixfold_functions.deploy import registration, signed_command
 from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -30,6 +31,7 @@ def build_settings(data_dir: Path, instance: str) -> Settings:
         directory=str(get_instance_directory(data_dir, instance)),
         credential=str(registration.ensure_local_credential(data_dir, instance)),
         public_key=str(signed_command.ensure_key_pair(data_dir)),
+        ca_file=str(trust.get_bundle_path(data_dir)),
         data_dir=str(data_dir),
     )
 

@@ -18,5 +18,7 @@ class Settings(NamedTuple):
     """File with the agent's token (mode 0600)."""
     public_key: str
     """PEM file with the public key that verifies commands."""
+    ca_file: str = ""
+    """PEM file with certificate authorities that verify the gateway, in addition to those of the machine."""
     data_dir: str = ""
     """Data directory of the system if the system runs on this machine. Scripts run in a sandbox without access to it."""

@@ -11,6 +11,7 @@ from sixfold.cli import output
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.cli import shared
 
@@ -95,7 +96,11 @@ async def register(
         "Instance [bold]{0}[/bold] {1}. Its agent needs {2} (secret) and {3}:\npython -m sixfold_functions.deploy.agent "
         "--instance {0} --gateway URL --directory DIRECTORY --credential FILE --public-key FILE"
     )
-    return Result(summary, styled(template, instance, membership, credential, public_key))
+    ca_file = trust.get_ca_path(process.data_dir)
+    if ca_file.exists():
+        summary["ca_file"] = str(ca_file)
+        template = template.replace("(secret) and {3}", "(secret), {3} and {4}") + " --ca-file FILE"
+    return Result(summary, styled(template, instance, membership, credential, public_key, ca_file))
 
 
 @command(app)

@@ -17,6 +17,7 @@ from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_functions.git import credential_helper, reflog
 from sixfold_functions.git.cli import ssh_keys
@@ -164,11 +165,21 @@ async def clone_url(
 
 @command(app)
 def login(
-    url: Annotated[str, typer.Argument(help="URL of the gateway, for example http://build-server:6480.")],
+    url: Annotated[str, typer.Argument(help="URL of the gateway, for example https://build-server:6480.")],
     access_key: Annotated[
         str | None,
         typer.Option(
             "--access-key", help="Access key id of an IAM user.", show_default="from the AWS CLI's configuration"
+        ),
+    ] = None,
+    ca_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--ca-file",
+            exists=True,
+            dir_okay=False,
+            envvar=trust.CA_FILE,
+            help="The gateway's certificate authority, as `sixfold tls ca` prints it there.",
         ),
     ] = None,
 ) -> Result:
@@ -177,7 +188,7 @@ def login(
     Prompts for the secret key, or reads both from the AWS CLI's configuration. IAM policies decide what the user can
     do.
 
-    Example:  sixfold git login http://build-server:6480 --access-key AKIA…
+    Example:  sixfold git login https://build-server:6480 --access-key AKIA…
     """
     url = url.rstrip("/")
     if access_key is None:
@@ -195,7 +206,12 @@ def login(
     path = directory / f"{re.sub(r'[^A-Za-z0-9.-]', '_', url)}.secret"
     private_files.make_directory(directory)
     private_files.replace(path, secret.encode())
-    _configure(["--global"], _build_credential_config(url, access_key, path))
+    changes = _build_credential_config(url, access_key, path)
+    if ca_file is not None:
+        ca_copy = path.with_suffix(".pem")
+        private_files.replace(ca_copy, ca_file.read_bytes())
+        changes.append([f"http.{url}.sslCAInfo", str(ca_copy)])
+    _configure(["--global"], changes)
     view = f"git now authenticates to {url} as {access_key}; to clone a repository: git clone {url}/git/NAME"
     return Result({"url": url, "access_key": access_key, "secret_file": str(path)}, view)
 
@@ -238,6 +254,8 @@ def setup(
     changes = _build_credential_config(
         url, credential_helper.OPERATOR, data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP
     )
+    if bundle := trust.find_bundle(url, data_dir):
+        changes.append([f"http.{url}.sslCAInfo", str(bundle)])
     if name is not None:
         changes.append(["remote.sixfold.url", f"{url}/git/{name}"])
         changes.append(["--replace-all", "remote.sixfold.fetch", "+refs/heads/*:refs/remotes/sixfold/*"])

@@ -24,6 +24,7 @@ from dulwich.repo import Repo
 
 from sixfold import errors, platform
 from sixfold.files import content_store, private_files, system_file
+from sixfold.tls import settings as tls_settings
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings, parse_ssh_address
 from sixfold_functions.git.storage import command, directory_lock
@@ -43,7 +44,6 @@ from sixfold_functions.git.storage.working_copy import Checkout, MayRead
 
 CHANGED_PATHS_BYTES_MAX = 1 << 20
 """Maximum size of the list of changed paths; enough for about 20,000."""
-_NAMES_VARIABLE = "SIXFOLD_GATEWAY_NAMES"  # importing it from the gateway would slow every command down
 _HEADS = "refs/heads/"
 _PART_BYTES_MAX = 250
 """Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
@@ -329,9 +329,10 @@ class GitRepositories:
         urls = [gateway_url] if gateway_url else []
         with contextlib.suppress(errors.UsageError):
             urls.append(f"ssh://127.0.0.1:{parse_ssh_address(os.environ)[1]}")
-        names = [socket.gethostname(), *filter(None, os.environ.get(_NAMES_VARIABLE, "").replace(" ", "").split(","))]
+        names = [socket.gethostname(), *tls_settings.parse_names(os.environ)]
         host_urls = [f"{parts.scheme}://{name}:{parts.port}" for parts in map(urlsplit, urls) for name in names]
-        return [*urls, *host_urls, *(f"https://{name}" for name in names)]
+        public_urls = filter(None, [tls_settings.get_public_url()])
+        return [*urls, *host_urls, *public_urls, *(f"https://{name}" for name in names)]
 
 
 _EMPTY_TREE = "4b825dc642cb6eb9a060e54bf8d69288fbee4904"

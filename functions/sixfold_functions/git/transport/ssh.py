@@ -24,7 +24,9 @@ import structlog
 from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.files import private_files
+from sixfold.gateway import login_limit
 from sixfold.process import Process
+from sixfold.tls import settings as tls_settings
 from sixfold_functions.git import access, settings
 from sixfold_functions.git.storage.command import CHUNK_BYTES
 from sixfold_functions.git.transport import ssh_access
@@ -54,6 +56,7 @@ class SshServer:
     def __init__(self, process: Process, service: GitService, gateway_url: str) -> None:
         self.process = process
         self.connections: set[_Connection] = set()
+        self.failed_logins = login_limit.FailureCounter(process.clock)
         self._service = service
         self._gateway_url = urlsplit(gateway_url)
         self._tokens = ssh_access.LfsTokens(process)
@@ -165,11 +168,13 @@ class SshServer:
     def _build_lfs_access(self, key_id: str, name: str, local_address: str) -> bytes:
         """Returns the response to `git-lfs-authenticate`: the URL of the LFS API and a token.
 
-        For a client on another machine, the URL has the address that the client connected to.
+        For a client on another machine, the URL has the address that the client connected to, unless a public URL is set.
         """
         url = self._gateway_url
         is_local = ipaddress.ip_address(local_address).is_loopback
-        authority = url.netloc if is_local else f"{_format_host(local_address)}:{url.port}"
+        authority = (
+            url.netloc if is_local or tls_settings.get_public_url() else f"{_format_host(local_address)}:{url.port}"
+        )
         return msgspec.json.encode(
             {
                 "href": f"{url.scheme}://{authority}/git/{name}.git/info/lfs",
@@ -191,13 +196,18 @@ class _Connection(asyncssh.SSHServer):
         """Id of the key with which the client has signed in."""
         self._server = server
         self._offered_key_id = ""
+        self._network = ""
+        self._has_offered_key = False
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         self.connection = conn
+        self._network = login_limit.to_network(conn.get_extra_info("peername", ("",))[0])
         self._server.connections.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.connections.discard(self)
+        if self._has_offered_key and not self.key_id:
+            self._server.failed_logins.add(self._network)
 
     def public_key_auth_supported(self) -> bool:
         return True
@@ -206,8 +216,9 @@ class _Connection(asyncssh.SSHServer):
         """Returns whether a key may sign in.
 
         The library asyncssh calls this for each offered key, one at a time. It accepts a signature only for the key
-        that was checked last.
+        that was checked last. After many failed logins from an address, each unknown key is rejected with a delay.
         """
+        self._has_offered_key = True
         try:
             directory = await ssh_access.read_iam_directory(self._server.process)
         except BusError as error:
@@ -215,6 +226,8 @@ class _Connection(asyncssh.SSHServer):
             return False
         key_id = iam.find_active_ssh_key_id(directory, base64.b64encode(key.public_data).decode())
         if key_id is None:
+            if self._server.failed_logins.is_limited(self._network):
+                await self._server.process.clock.sleep(login_limit.DELAY_S)
             return False
         self._offered_key_id = key_id
         return sum(client.key_id == key_id for client in self._server.connections) < CONNECTIONS_PER_KEY_MAX

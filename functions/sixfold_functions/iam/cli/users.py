@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
-from sixfold.files import private_files
+from sixfold.files import private_files, system_file
+from sixfold.tls import trust
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 
@@ -91,7 +94,11 @@ async def create_key(
     access_key = (await call_iam(ctx, "create_access_key", UserName=name))["AccessKey"]
     key_id, secret = access_key["AccessKeyId"], access_key["SecretAccessKey"]
     if out is None:
-        return Result(access_key, f"AWS_ACCESS_KEY_ID={key_id}\nAWS_SECRET_ACCESS_KEY={secret}")
+        lines = [f"AWS_ACCESS_KEY_ID={key_id}", f"AWS_SECRET_ACCESS_KEY={secret}"]
+        data_dir = base.get_settings(ctx).data_dir
+        if bundle := trust.find_bundle(system_file.read_gateway_url(data_dir) or "", data_dir):
+            lines.append(f"AWS_CA_BUNDLE={shlex.quote(str(bundle))}")
+        return Result(access_key, "\n".join(lines))
     text = f"[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {secret}\n"
     try:
         private_files.replace(out, text.encode())

@@ -17,6 +17,7 @@ from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.files import private_files
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
@@ -210,7 +211,10 @@ async def _kms(
         if role and token_file:
             token = _read_token(token_file)
             # Do not send the operator's credential: the token must be sufficient.
-            async with httpx.AsyncClient(base_url=gateway.base_url, trust_env=False, timeout=30) as http:
+            context = trust.create_context(str(gateway.base_url), base.get_settings(ctx).data_dir)
+            async with httpx.AsyncClient(
+                base_url=gateway.base_url, verify=context, trust_env=False, timeout=30
+            ) as http:
                 credentials = await assume_role(http, role=role, token=token, duration_s=900)
         else:
             credentials = await fetch_operator_credentials(gateway)

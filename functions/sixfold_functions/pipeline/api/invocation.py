@@ -15,6 +15,7 @@ from sixfold import credentials, errors, sigv4
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_functions.pipeline import client, model, permission
 from sixfold_functions.pipeline.model import Work
 
@@ -67,8 +68,9 @@ async def _call(process: Process, name: str, payload: bytes) -> None:
     headers = sigv4.build_auth_headers(
         "bootstrap", secret, signable_request, payload, "lambda", account.REGION, process.clock.now()
     )
+    context = trust.create_context(gateway, process.data_dir)
     try:
-        async with httpx.AsyncClient(timeout=INVOCATION_S_MAX, trust_env=False) as http:
+        async with httpx.AsyncClient(verify=context, timeout=INVOCATION_S_MAX, trust_env=False) as http:
             response = await http.post(url, content=payload, headers=headers)
     except httpx.ReadTimeout:
         raise InvocationError(f"the function {name} did not return within {INVOCATION_S_MAX:g} s") from None

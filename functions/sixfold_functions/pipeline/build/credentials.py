@@ -28,6 +28,7 @@ from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import permission
 from sixfold_functions.pipeline.build.isolation import Isolation
@@ -41,7 +42,7 @@ SOURCE_ADDRESS = "127.0.0.2"
 It keeps the gateway from mistaking a build for a local proxy or another local client.
 """
 _RETRY_S = 60.0
-_DIRECTORY, _FILE = "aws", "credentials.json"
+_DIRECTORY, _FILE, _CA_FILE = "aws", "credentials.json", "ca.pem"
 _HELPER_TIMEOUT_S = 60.0
 # Only a process with one thread can enter a user namespace. The socket stays in the build's network.
 _HELPER = """
@@ -99,6 +100,9 @@ async def serve_credentials(
         _write(
             directory, "config", f"[default]\ncredential_process = cat {shlex.quote(str(inside / _FILE))}\n".encode()
         )
+        if bundle := trust.find_bundle(url, process.data_dir):
+            _write(directory, _CA_FILE, bundle.read_bytes())
+            variables["AWS_CA_BUNDLE"] = str(inside / _CA_FILE)
         try:
             wait_s = await _issue(process, work, directory, log)
         except AwsError as error:
@@ -178,7 +182,7 @@ async def _relay_gateway(process: Process, url: str, pid: int) -> AsyncIterator[
     listeners = await process.resources.get(_Listeners)
     server = await asyncio.start_server(accept, sock=await asyncio.to_thread(listeners.open, pid, port))
     try:
-        yield f"http://127.0.0.1:{port}"
+        yield f"{gateway.scheme}://127.0.0.1:{port}"
     finally:
         server.close()
         await _cancel(relay_tasks)

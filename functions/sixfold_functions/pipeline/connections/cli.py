@@ -16,6 +16,7 @@ from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
+from sixfold.tls import settings as tls_settings
 from sixfold.waits import Wait
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class Provider(enum.Enum):
 
 
 def _describe(data_dir: Path, link: Connection) -> dict[str, Any]:
-    gateway = system_file.read_gateway_url(data_dir) or "https://GATEWAY"
+    gateway = tls_settings.get_public_url() or system_file.read_gateway_url(data_dir) or "https://GATEWAY"
     fields = {name: getattr(link, name) for name in ("repository", "provider", "remote", "url", "api_url", "forks")}
     return {**fields, "webhook_url": f"{gateway}/pipeline/connections/{link.repository}"}
 

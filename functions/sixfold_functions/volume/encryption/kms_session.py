@@ -16,6 +16,7 @@ from sixfold.bus.base import BusError
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
+from sixfold.tls import trust
 from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
 from sixfold_functions.kms import client as kms
 from sixfold_functions.volume.encryption.keyring import KeyAccessDeniedError, KeyServiceUnavailableError
@@ -75,9 +76,10 @@ async def _create_session(process: Process, settings: KeySettings, label: str) -
     if not url:
         raise KeyServiceUnavailableError(
             f"{label}: no gateway runs on {process.data_dir}, but a data key needs a session that a gateway "
-            "issues; start one with sixfold up, or set its URL: SIXFOLD_VOLUME_GATEWAY_URL=http://HOST:6480"
+            "issues; start one with sixfold up, or set its URL: SIXFOLD_VOLUME_GATEWAY_URL=https://HOST:6480"
         )
-    async with httpx.AsyncClient(base_url=url, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
+    context = trust.create_context(url, process.data_dir)
+    async with httpx.AsyncClient(base_url=url, verify=context, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
         if settings.token_file is not None:
             token = _read_token(settings, label)
             return await assume_role(http, role=settings.role, token=token, duration_s=SESSION_S)

@@ -178,7 +178,7 @@ class AwsRequest(NamedTuple):
     service: str
     """Service and region in the signature; empty for unsigned requests."""
     is_tls: bool = False
-    """Whether the client used TLS, as reported by a trusted proxy."""
+    """Whether the client used TLS, to the gateway or to a trusted proxy."""
     is_presigned: bool = False
     """Whether the signature came in a presigned URL."""
 

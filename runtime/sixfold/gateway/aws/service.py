@@ -137,7 +137,7 @@ class Call(NamedTuple):
     region: str
     """Region in the signature; empty for unsigned calls."""
     is_tls: bool = False
-    """Whether the client used TLS. The gateway uses plain HTTP, so this comes from a trusted proxy."""
+    """Whether the client used TLS, to the gateway or to a trusted proxy."""
 
 
 Handler = Callable[[Call], Awaitable[Mapping[str, Any]]]

@@ -10,7 +10,6 @@ import json
 import os
 import re
 import shlex
-import ssl
 import subprocess
 import time
 from collections.abc import AsyncIterator
@@ -25,6 +24,7 @@ from sixfold import clock as clocks
 from sixfold import credentials, errors, sigv4
 from sixfold.cli import base, output
 from sixfold.files import system_file
+from sixfold.tls import trust
 from sixfold.waits import Wait
 from sixfold_functions.git import credential_helper
 
@@ -39,7 +39,7 @@ UrlOption = Annotated[
     typer.Option(
         "--url",
         envvar=URL_VARIABLE,
-        help="URL of the gateway, for example http://build-server:6480.",
+        help="URL of the gateway, for example https://build-server:6480.",
         show_default="that of the working copy or of the data directory",
     ),
 ]
@@ -159,19 +159,15 @@ async def connect(ctx: typer.Context, url: str | None, repository: str | None) -
         detail = f"found {gateway_url!r}" if gateway_url else f"and no gateway runs on {data_dir}"
         raise errors.UsageError(f"expected a working copy or --url http://HOST:6480, {detail}")
     key = _find_key(gateway_url, data_dir if gateway_url == local_url else None)
+    is_tls = gateway_url.startswith("https:")
+    ca_file = run_git("config", "--type=path", "--get-urlmatch", "http.sslCAInfo", gateway_url) if is_tls else ""
+    context = trust.create_context(gateway_url, data_dir, ca_file=ca_file)
     try:
-        http = httpx.AsyncClient(
-            base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=_create_tls_context(gateway_url)
-        )
+        http = httpx.AsyncClient(base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=context)
     except httpx.InvalidURL as error:
         raise errors.UsageError(f"expected a URL like http://HOST:6480, found {gateway_url!r}: {error}") from None
     async with http:
         yield Remote(http, key, repository or origin_repository)
-
-
-def _create_tls_context(url: str) -> ssl.SSLContext:
-    """Returns a TLS context. It loads the machine's CA certificates only for HTTPS, because that is slow."""
-    return ssl.create_default_context() if url.startswith("https:") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def run_git(*arguments: str) -> str:

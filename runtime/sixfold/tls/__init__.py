@@ -1,0 +1,1 @@
+"""TLS of the gateway: its settings, its certificates, and what its clients trust. See docs/operations/tls.md."""

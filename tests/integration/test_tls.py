@@ -1,0 +1,65 @@
+"""`sixfold up` beyond loopback: the command line, git, git-lfs, builds and agents use TLS without configuration."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from examples.demo import system
+from tests.conftest import missing
+from tests.integration.test_push_to_deploy import sixfold
+from tests.support import programs
+from tests.support.checkout import Checkout
+from tests.support.tree import ProcessTree
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+async def test_a_push_is_deployed_over_tls(tmp_path: Path) -> None:
+    if reason := programs.provide("git-lfs"):
+        missing(reason)
+    tree = ProcessTree(tmp_path / "data", only="git,pipeline,deploy", host="0.0.0.0")
+    async with contextlib.AsyncExitStack() as stack:
+        await tree.start()
+        stack.push_async_callback(system.stop_deployed_services, tree.data_dir)
+        stack.push_async_callback(tree.stop)
+        url = (await sixfold(tree, "git", "create", "web"))["clone_url"]
+        assert url.startswith("https://")
+        checkout = await Checkout(tmp_path / "checkout").create()
+        await sixfold(tree, "git", "setup", str(checkout.directory), "--remote", "web")
+        await checkout.git("lfs", "install", "--local")
+        await checkout.git("lfs", "track", "*.bin")
+        (checkout.directory / "large.bin").write_bytes(bytes(100_000))
+        commit = await checkout.commit("A large file")
+        await checkout.push(tree.data_dir, "sixfold")
+        execution = await sixfold(tree, "pipeline", "show", "web", "--commit", commit, "--follow")
+        assert execution["status"] == "Succeeded"
+        assert (await sixfold(tree, "status"))["functions"]
+        assert await sixfold(tree, "pr", "list", "--repo", "web") == []
+
+        plain = ["git", "ls-remote", url.replace("https:", "http:")]
+        environment = {**os.environ, "GIT_TERMINAL_PROMPT": "0"}
+        result = await asyncio.to_thread(subprocess.run, plain, env=environment, capture_output=True, text=True)
+        assert "use https://" in result.stderr
+
+        files = await sixfold(tree, "deploy", "register", "i-9")
+        assert (await sixfold(tree, "tls", "ca"))["file"] == files["ca_file"]
+        command = [sys.executable, "-m", "sixfold_functions.deploy.agent", "--instance", "i-9"]
+        command += ["--gateway", url.removesuffix("/git/web"), "--directory", str(tmp_path / "agent")]
+        command += ["--credential", files["credential"], "--public-key", files["public_key"]]
+        for options, expected in (([], b"certificate is not trusted"), (["--ca-file", files["ca_file"]], b"ready\n")):
+            agent = await asyncio.create_subprocess_exec(
+                *command, *options, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+            )
+            try:
+                assert agent.stdout is not None
+                async with asyncio.timeout(60):
+                    await agent.stdout.readuntil(expected)
+            finally:
+                agent.kill()
+                await agent.communicate()
