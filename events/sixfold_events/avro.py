@@ -155,6 +155,8 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
     options = get_options(hint)
     if typing.get_origin(hint) is typing.Annotated:
         hint = typing.get_args(hint)[0]
+    if isinstance(hint, typing.NewType) and hint.__supertype__ in _PRIMITIVES:
+        hint = hint.__supertype__
     if options.name and options.name in named_types:
         return named_types[options.name]
     if options.size:

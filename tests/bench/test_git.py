@@ -7,12 +7,14 @@ from bench.deploy.system import running
 from bench.git import crashes, sides
 
 from sixfold_events.types.pipeline import Origin
+from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.pipeline.model import Declaration, Execution, Phase, Run
 
 
 def execution(name: str = "e", phase: Phase = Phase.SUCCEEDED, starts: int = 1) -> Execution:
     return Execution(
         pipeline="web",
+        pipeline_id=PipelineId("web"),
         id=name,
         number=1,
         declaration=Declaration(name="web", stages=[]),

@@ -12,6 +12,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
+from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, DeploymentGroupId
 
 # Parts of several events.
 
@@ -106,7 +107,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 # Requests and results.
 
 
-class DeploymentRequested(Event, topic="deploy.requests", key="application"):
+class DeploymentRequested(Event, topic="deploy.requests", key="application", version=2):
     """A request to deploy a revision to a deployment group.
 
     An application or group that does not exist is created. A new group has the instances of the fleet with its name.
@@ -133,6 +134,8 @@ class DeploymentRequested(Event, topic="deploy.requests", key="application"):
     """CodeDeploy's `RevisionLocation` as JSON; empty if there is an `artifact`."""
     options: str = ""
     """Further members of CodeDeploy's `CreateDeployment` as JSON, for example `targetInstances`."""
+    group_id: DeploymentGroupId = NO_DEPLOYMENT_GROUP
+    """Id of the group for which the request was allowed. Without it, the names select the group or create it."""
 
 
 class DeploymentStopRequested(Event, topic="deploy.requests", key="application"):

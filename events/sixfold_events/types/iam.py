@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
+from sixfold_events.unique_ids import PipelineId
 
 
 class IssuerRegistered(Event, topic="iam.directory", key="entry"):
@@ -27,7 +28,7 @@ class IssuerRegistered(Event, topic="iam.directory", key="entry"):
     """Whether the issuer was removed, so its tokens are rejected."""
 
 
-class RoleDefined(Event, topic="iam.directory", key="entry"):
+class RoleDefined(Event, topic="iam.directory", key="entry", version=2):
     """The current state of a role and its policies."""
 
     entry: str
@@ -53,6 +54,8 @@ class RoleDefined(Event, topic="iam.directory", key="entry"):
     boundary: str = ""
     """ARN of the managed policy used as permissions boundary; empty for none."""
     deleted: bool = False
+    pipeline_ids: dict[str, PipelineId] = msgspec.field(default_factory=dict)
+    """For each pipeline name in the trust policy that a rename or a deletion has freed: the pipeline that had it."""
 
 
 class SshPublicKey(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """Events of pipelines.
 
-Requests and reports go to the topic `pipeline.requests`, keyed by pipeline, so that one function sees them in one
-order. It publishes the resulting state in `pipeline.status`, and what happened in `pipeline.events`.
+Requests and reports go to the topic `pipeline.requests`, keyed by the pipeline's id, so that one function sees them in
+one order. It publishes the resulting state in `pipeline.status`, and what happened in `pipeline.events`.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
+from sixfold_events.unique_ids import NO_REPOSITORY, PipelineId, RepositoryId
 
 REQUESTS = "pipeline.requests"
 
@@ -26,6 +27,7 @@ class Artifact(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """With `git`: the commit id. Otherwise what a source action calls this version; may be empty."""
     summary: str = ""
     """Description of the revision, for example the commit's subject."""
+    repository_id: RepositoryId = NO_REPOSITORY
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -41,22 +43,24 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Id of the pull request that started the execution; empty if none did."""
     destination_ref: str = ""
     """With `pull_request`: the branch that it is to be merged into."""
+    repository_id: RepositoryId = NO_REPOSITORY
+    """Unique id of the repository, whose name can change."""
 
 
 class PipelineDefined(Event, topic=REQUESTS, key="pipeline"):
     """A request to create, update or delete a pipeline."""
 
-    pipeline: str
+    pipeline: PipelineId
     change: str
-    """`create`, `update` or `delete`."""
+    """`create`, `update`, `delete`, or `rename`: the pipeline takes the current name of its repository."""
     declaration: str = ""
     """CodePipeline's `PipelineDeclaration` as JSON, already validated; empty with `delete`."""
 
 
-class PipelineTriggered(Event, topic=REQUESTS, key="pipeline"):
+class PipelineTriggered(Event, topic=REQUESTS, key="pipeline", version=2):
     """A request to start an execution."""
 
-    pipeline: str
+    pipeline: PipelineId
     execution: str
     """A UUID. A second request with the same one has no effect."""
     trigger: str
@@ -80,7 +84,7 @@ class PipelineTriggered(Event, topic=REQUESTS, key="pipeline"):
 class PipelineSignalled(Event, topic=REQUESTS, key="pipeline"):
     """A request that steers an execution or a stage."""
 
-    pipeline: str
+    pipeline: PipelineId
     signal: str
     """`stop`, `abandon`, `retry`, `rollback`, `override`, `disable` or `enable`."""
     actor: str
@@ -93,10 +97,10 @@ class PipelineSignalled(Event, topic=REQUESTS, key="pipeline"):
     reason: str = ""
 
 
-class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported"):
+class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported", version=2):
     """Progress or the result of an action or a rule. A report about a run that has ended changes nothing."""
 
-    pipeline: str
+    pipeline: PipelineId
     execution: str
     run: str
     """Id of the action execution or rule execution."""
@@ -129,7 +133,7 @@ class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.actio
 class PipelineReplied(Event, topic="pipeline.replies", key="pipeline"):
     """The reply to a request."""
 
-    pipeline: str
+    pipeline: PipelineId
     code: str
     """Empty if the request was carried out; otherwise CodePipeline's error code."""
     message: str
@@ -141,12 +145,12 @@ class PipelineStatusChanged(Event, topic="pipeline.status", key="entry", type="p
     """The current state of a pipeline or an execution. The newest record of a key counts."""
 
     entry: str
-    """`<pipeline>` or `<pipeline>/<execution>`."""
+    """`<pipeline id>` or `<pipeline id>/<execution>`."""
     document: str
     """`model.Pipeline` or `model.Execution` as JSON; empty if it was deleted."""
 
 
-class PipelineProgressed(Event, topic="pipeline.events", key="pipeline"):
+class PipelineProgressed(Event, topic="pipeline.events", key="pipeline", version=2):
     """An execution, one of its stages, or one of its actions or rules has a new status."""
 
     pipeline: str

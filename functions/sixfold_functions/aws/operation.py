@@ -119,6 +119,10 @@ class ApiRequest(iam.ApiCall, Generic[D]):
         await self.record(details=details)
         await self._store.write(self.process, *changes)
 
+    async def check_rename(self, arns: Mapping[str, str]) -> None:
+        """Raises AwsError if a rename would end a Deny. `arns` has the new ARNs by the old ones."""
+        iam.check_rename(await iam.load_directory(self.process), self.session, iam.Rename(arns))
+
     def build_page(
         self,
         member: str,

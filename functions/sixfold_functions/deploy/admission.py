@@ -47,8 +47,17 @@ def get_file_exists_behavior(options: str) -> str:
     return str(json.loads(options or "{}").get("fileExistsBehavior", "DISALLOW"))
 
 
+async def check_group_exists(request: DeploymentRequested, ctx: Context) -> str:
+    """Returns the problem if the request is for a group that was deleted since then; otherwise an empty string."""
+    if request.group_id and request.group_id not in (await catalog.read(ctx.process)).groups:
+        return f"the deployment group {request.group} was deleted after this request; deploy again"
+    return ""
+
+
 async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
     """Returns the id of the request's group. Creates the group and its application if they do not exist."""
+    if request.group_id:
+        return request.group_id
     deploy_catalog = await catalog.read(ctx.process)
     group = deploy_catalog.find_group(request.application, request.group)
     if group is None:

@@ -77,9 +77,9 @@ ALARM_CHECK_AGE_MS_MAX = 30_000
 async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCatalogChanged, ctx: Context) -> None:
     """Finds the groups that a request or a changed instance concerns, and tells `deploy.step`."""
     if isinstance(event, DeploymentRequested):
-        problem = admission.validate_request(event)
+        problem = admission.validate_request(event) or await admission.check_group_exists(event, ctx)
         group_id = admission.NO_GROUP if problem else await admission.ensure_group(event, ctx)
-        spec = DeploymentSpec(**msgspec.structs.asdict(event))
+        spec = msgspec.convert(event, DeploymentSpec, from_attributes=True)
         ctx.emit(DeploymentAccepted(group_id=group_id, spec=spec, problem=problem))
     elif isinstance(event, DeploymentStopRequested):
         if group := (await catalog.read(ctx.process)).find_group(event.application, event.group):

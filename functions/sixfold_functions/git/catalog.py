@@ -12,6 +12,7 @@ import msgspec
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
+from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.catalog import Change, Entries, Kind, Store
 from sixfold_functions.git.review.entries import (
     COMMENTS,
@@ -94,7 +95,7 @@ class Catalog(Entries):
             return [kind.delete(key) for key, entry in self[kind].items() if entry.repository_id == repository_id]
 
         return [
-            *(kind.delete(repository_id) for kind in _KEYED_BY_REPOSITORY if repository_id in self[kind]),
+            *(kind.delete(repository_id) for kind in _KEYED_BY_REPOSITORY),
             *delete_owned(PULL_REQUESTS),
             *delete_owned(PULL_REQUEST_EVENTS),
             *delete_owned(COMMENTS),
@@ -102,6 +103,12 @@ class Catalog(Entries):
 
 
 STORE = Store(GitCatalogChanged, Catalog)
+
+
+def get_changed_repository(event: GitCatalogChanged) -> RepositoryId | None:
+    """Returns the repository whose settings or name `event` changes, or that it deletes; otherwise None."""
+    kind, _, key = event.entry.partition("/")
+    return RepositoryId(key) if kind == REPOSITORIES.name else None
 
 
 def arn(repository: str) -> str:

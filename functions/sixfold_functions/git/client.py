@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from sixfold.process import Process
-from sixfold_functions.git.catalog import arn, read_tag_keys
+from sixfold_functions.git.catalog import arn, get_changed_repository, read_tag_keys
 from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -43,6 +43,7 @@ __all__ = [
     "SubmoduleError",
     "TooLargeError",
     "arn",
+    "get_changed_repository",
     "git",
     "git_bytes",
     "open_repositories",

@@ -21,6 +21,7 @@ from sixfold.bus.base import Bus, NewRecord
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock
 from sixfold_events.types.git import GitPushed
+from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name, read_refs
 
@@ -133,9 +134,10 @@ class PushEventPublisher:
                 published.refs[ref] = msgspec.structs.replace(after, log_id=log_id)
         return published, all_updates
 
-    def _build_record(self, name: str, repository_id: str, update: reflog.RefUpdate) -> NewRecord:
+    def _build_record(self, name: str, repository_id: RepositoryId, update: reflog.RefUpdate) -> NewRecord:
         event = GitPushed(
             repository=name,
+            repository_id=repository_id,
             ref=update.ref,
             old=update.old,
             new=update.new,

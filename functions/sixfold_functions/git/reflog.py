@@ -15,13 +15,16 @@ from collections.abc import Sequence
 
 import msgspec
 
+from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId
+
 NO_COMMIT = "0" * 40
 SERVER_REFS = "refs/sixfold/"
 """Prefix of the refs that the server keeps for itself. Clients neither see nor change them, and they have no events."""
 NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 """CodeCommit's rule for repository names."""
 _LINE = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) (.*) <([^>]*)> (\d+) [+-]\d{4}(?:\t.*)?", re.DOTALL)
-_OPTIONS = re.compile(rb"options\+((?:[0-9a-f]{2})+)@localhost")
+_ID_DOMAIN = ".localhost"
+_OPTIONS = re.compile(rb"options\+((?:[0-9a-f]{2})+)@.*")
 
 
 class PublishedPosition(msgspec.Struct, frozen=True):
@@ -47,6 +50,7 @@ class ReflogLine(msgspec.Struct, frozen=True):
     end: int
     """Offset of the end of this line in the file."""
     options: tuple[str, ...] = ()
+    pusher_id: PrincipalId = NO_PRINCIPAL
 
 
 class RefUpdate(msgspec.Struct, frozen=True):
@@ -73,12 +77,18 @@ def check_name(name: str) -> str:
     return ""
 
 
-def encode_options(options: Sequence[str]) -> str:
-    """Encodes the options of a push as an email address, which git uses as the committer's address.
+def encode_address(options: Sequence[str], pusher_id: PrincipalId) -> str:
+    """Encodes the options of a push and the pusher's id as an email address, for git's committer.
 
-    The address is the only free text that `git receive-pack` writes to the reflog, so the options are kept in it.
+    The address is the only free text that `git receive-pack` writes to the reflog, so both are kept in it.
     """
-    return f"options+{msgspec.json.encode(options).hex()}@localhost" if options else "sixfold@localhost"
+    mailbox = f"options+{msgspec.json.encode(options).hex()}" if options else "sixfold"
+    return f"{mailbox}@{pusher_id}{_ID_DOMAIN}" if pusher_id else f"{mailbox}@localhost"
+
+
+def _decode_pusher_id(address: bytes) -> PrincipalId:
+    domain = address.decode(errors="replace").rpartition("@")[2]
+    return PrincipalId(domain.removesuffix(_ID_DOMAIN)) if domain.endswith(_ID_DOMAIN) else NO_PRINCIPAL
 
 
 def _decode_options(address: bytes) -> tuple[str, ...]:
@@ -100,7 +110,8 @@ def parse_log(data: bytes, start: int = 0) -> list[ReflogLine]:
         match = _LINE.fullmatch(raw.rstrip(b"\n"))
         if match and raw.endswith(b"\n"):
             old, new, pusher = (group.decode(errors="replace") for group in match.groups()[:3])
-            lines.append(ReflogLine(old, new, pusher, int(match[5]) * 1000, start, _decode_options(match[4])))
+            options, pusher_id = _decode_options(match[4]), _decode_pusher_id(match[4])
+            lines.append(ReflogLine(old, new, pusher, int(match[5]) * 1000, start, options, pusher_id))
     return lines
 
 

@@ -11,6 +11,7 @@ from sixfold_functions.git import catalog, client, object_database
 from sixfold_functions.git.maintenance import open_maintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
+from sixfold_functions.iam import client as iam
 
 
 class RefRejectedError(client.GitError):
@@ -62,7 +63,9 @@ async def update(
     path = repositories.path(repository)
     change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")
     actor = f"{principal.kind}:{principal.name}" if principal else ""
-    environment = command.build_serving_environment(path, repositories.settings, pusher=actor)
+    environment = command.build_serving_environment(
+        path, repositories.settings, pusher=actor, pusher_id=iam.get_principal_id(principal)
+    )
     maintenance = await process.resources.get(open_maintenance)
     async with repositories.lock_for_writing(repository):
         # Check while holding the lock: a rename or archiving cannot come between the check and the change.

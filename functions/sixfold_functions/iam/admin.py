@@ -32,7 +32,7 @@ async def register_issuer(
 
     An existing issuer gets these audiences and keys, and keeps its other tags. Raises UsageError for invalid values.
     """
-    existing = (await _load_directory(process)).registrations.get(url)
+    existing = (await load_directory(process)).registrations.get(url)
     now_ms = clocks.now_ms(process.clock)
     event = IssuerRegistered(
         entry=f"issuer/{url}",
@@ -57,7 +57,7 @@ async def associate(process: Process, profile: str, instances: Sequence[str]) ->
 
     Raises UsageError if the profile does not exist.
     """
-    directory = await _load_directory(process)
+    directory = await load_directory(process)
     profile_event = directory.profiles.get(profile)
     if profile_event is None:
         profile_names = (
@@ -79,7 +79,7 @@ async def associate(process: Process, profile: str, instances: Sequence[str]) ->
 
 async def disassociate(process: Process, instances: Sequence[str]) -> None:
     """Removes the instance profiles from instances. Instances without a profile are not changed."""
-    directory = await _load_directory(process)
+    directory = await load_directory(process)
     for instance in instances:
         event = directory.instances.get(instance)
         if event is not None:
@@ -97,7 +97,7 @@ async def _publish(process: Process, action: str, event: InstanceProfileAssociat
 async def list_instance_profiles(process: Process) -> dict[str, str]:
     """Returns the instance profile of each instance that has one."""
     return {
-        association.instance: association.profile for association in (await _load_directory(process)).instances.values()
+        association.instance: association.profile for association in (await load_directory(process)).instances.values()
     }
 
 
@@ -106,7 +106,7 @@ async def has_profile(process: Process, instance: str) -> bool:
     return instance in (await read_directory(process)).instances
 
 
-async def _load_directory(process: Process) -> Directory:
+async def load_directory(process: Process) -> Directory:
     """Returns IAM's current users, roles and policies. Creates IAM's topics first if they do not exist."""
     await process.require_bus().create_topics(topics)
     return await read_directory(process)

@@ -22,7 +22,7 @@ from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
-from sixfold_functions.iam.admin import has_profile, register_issuer
+from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
 from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller_session
@@ -45,6 +45,7 @@ from sixfold_functions.iam.directory import (
     read_directory,
 )
 from sixfold_functions.iam.explain import Explanation, build_session, explain
+from sixfold_functions.iam.renames import Rename, bind_pipeline_name, check_rename, list_trusted_names
 from sixfold_functions.iam.sts import assume_role as assuming
 from sixfold_functions.iam.sts.sessions import (
     FEDERATED,
@@ -59,6 +60,7 @@ from sixfold_functions.iam.sts.sessions import (
     mint,
     open_token,
 )
+from sixfold_functions.iam.unique_ids import get_principal_id, get_session_id
 from sixfold_functions.policy import trust_policy
 
 if TYPE_CHECKING:
@@ -76,14 +78,17 @@ __all__ = [
     "DirectoryView",
     "Explanation",
     "InvalidEntryError",
+    "Rename",
     "Role",
     "Session",
     "SessionKeys",
     "StsError",
     "associate_profile",
     "assume_role",
+    "bind_pipeline_name",
     "build_principal_context",
     "build_session",
+    "check_rename",
     "check_time",
     "create_pipeline_session",
     "derive_secret",
@@ -92,16 +97,21 @@ __all__ = [
     "fetch_operator_credentials",
     "find_active_ssh_key_id",
     "find_ssh_key_session",
+    "format_pipeline_arn",
     "format_role_arn",
     "format_session_arn",
     "generate_access_key_id",
     "get_caller_session",
+    "get_principal_id",
+    "get_session_id",
     "has_profile",
     "has_ssh_keys",
     "instance_profiles",
     "issue_for_pipeline",
     "list_arns",
     "list_condition_values",
+    "list_trusted_names",
+    "load_directory",
     "mint",
     "open_directory",
     "open_token",
@@ -151,13 +161,18 @@ async def assume_role(
     )
 
 
+def format_pipeline_arn(name: str) -> str:
+    """Returns the ARN by which policies refer to a pipeline."""
+    return f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{name}"
+
+
 def create_pipeline_session(directory: Directory, role: str, pipeline: str, now_s: float, *, ref: str = "") -> Session:
     """Creates a session of `role` for a pipeline, without credentials.
 
     `ref` is the value of the condition key `codecommit:References`. Raises AwsError if the role does not trust the
     pipeline.
     """
-    source = f"arn:aws:codepipeline:{account.REGION}:{account.ACCOUNT}:{pipeline}"
+    source = format_pipeline_arn(pipeline)
     caller = assuming.build_service_caller(trust_policy.PIPELINES, now_s, by_tls=False, source_arn=source, ref=ref)
     existing = directory.roles.get(role)
     request = assuming.AssumeRoleRequest(existing.arn if existing else format_role_arn(role), "pipeline")

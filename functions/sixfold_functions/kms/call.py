@@ -12,7 +12,7 @@ from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.decision_cache import DecisionCache
 from sixfold_functions.kms.key_store import KeyStore, Region
 from sixfold_functions.policy import document as policies
-from sixfold_functions.policy.document import Verdict
+from sixfold_functions.policy.document import Verdict, select_caller_arns
 from sixfold_functions.root_key.file_format import DomainKeys
 
 Change = KeyChanged | AliasChanged | GrantChanged
@@ -61,10 +61,9 @@ class Caller:
     def get_matching_arns(self, principal_ids: Mapping[str, str]) -> tuple[str, ...]:
         """Returns the ARNs by which a stored policy or grant refers to this caller.
 
-        `principal_ids` maps ARNs to the unique ids that were stored with the policy or grant. If the id of an ARN
-        differs from the caller's, the ARN belonged to a deleted principal with the same name.
+        `principal_ids` maps ARNs to the unique ids that were stored with the policy or grant.
         """
-        return tuple(arn for arn in self.arns if principal_ids.get(arn, self.unique_id) == self.unique_id)
+        return select_caller_arns(self.arns, self.unique_id, principal_ids)
 
 
 class OperationContext(NamedTuple):

@@ -9,8 +9,10 @@ import msgspec
 
 from sixfold.gateway.aws import account
 from sixfold_events.types.pipeline import PipelineCatalogChanged
+from sixfold_events.unique_ids import NO_PIPELINE, PipelineId, RepositoryId
 from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.pipeline.model import Declaration
+from sixfold_functions.pipeline.names import NameIndex
 
 Document = dict[str, Any]
 """A part of a request or a response of CodePipeline's API."""
@@ -97,6 +99,8 @@ class Webhook(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     """The random part of its URL."""
     definition: WebhookDefinition
+    pipeline_id: PipelineId = NO_PIPELINE
+    """The target's id; empty if the target did not exist when the webhook was stored."""
 
 
 class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -104,7 +108,7 @@ class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
     repository: str
     """Name of the local mirror."""
-    repository_id: str
+    repository_id: RepositoryId
     """Id of the mirror, so that a new repository with the same name does not count as connected."""
     provider: Provider
     remote: str
@@ -116,11 +120,11 @@ class Connection(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 PIPELINES = Kind("pipeline", PipelineEntry)
-"""By name. Only the function `pipeline.advance` writes them."""
+"""By id. Only the function `pipeline.advance` writes them."""
 VERSIONS = Kind("version", PipelineVersion)
 """By `<pipeline>/<version>`."""
 TAGS = Kind("tags", ResourceTags)
-"""By the last part of the resource's ARN: a pipeline's name, `actiontype:KEY` or `webhook:NAME`."""
+"""By a pipeline's id, or by the last part of the resource's ARN: `actiontype:KEY` or `webhook:NAME`."""
 ACTION_TYPES = Kind("actiontype", ActionType)
 """By `Custom/<category>/<provider>/<version>`."""
 WEBHOOKS = Kind("webhook", Webhook)
@@ -146,21 +150,39 @@ class Catalog(Entries):
         super().__init__()
         self.declarations: dict[str, Declaration] = {}
         """By the pipeline's name."""
+        self.pipelines: dict[str, PipelineEntry] = {}
+        """By name."""
+        self._names = NameIndex()
 
     def index(self, kind: str, key: str, before: object, after: object) -> None:
-        if isinstance(after, PipelineEntry):
-            self.declarations[key] = msgspec.convert(after.declaration, Declaration)
-        elif isinstance(before, PipelineEntry):
-            del self.declarations[key]
+        if kind != PIPELINES.name:
+            return
+        changed = after if isinstance(after, PipelineEntry) else None
+        for name in self._names.update(PipelineId(key), changed.declaration["name"] if changed else ""):
+            owner = self._names.get_id(name)
+            entry = changed if owner == key else self[PIPELINES].get(owner)
+            if entry is None:
+                del self.pipelines[name], self.declarations[name]
+            else:
+                self.pipelines[name] = entry
+                self.declarations[name] = msgspec.convert(entry.declaration, Declaration)
+
+    def get_id(self, name: str) -> PipelineId:
+        """Returns the id of the pipeline `name`; empty if there is none."""
+        return self._names.get_id(name)
+
+    def get_tags_key(self, resource: str) -> str:
+        """Returns the key in `TAGS` for `resource`, which is the last part of an ARN."""
+        return self.get_id(resource) or resource
 
     def get_tags(self, resource: str) -> Mapping[str, str]:
-        """Returns the tags of `resource`, which is a key of `TAGS`."""
-        entry = self[TAGS].get(resource)
+        """Returns the tags of `resource`, which is the last part of an ARN."""
+        entry = self[TAGS].get(self.get_tags_key(resource))
         return entry.tags if entry else {}
 
     def is_from_api(self, name: str) -> bool:
         """Returns whether the pipeline `name` exists and was created with the API, not from a `pipeline.yaml`."""
-        entry = self[PIPELINES].get(name)
+        entry = self.pipelines.get(name)
         return entry is not None and not entry.in_file
 
 

@@ -20,8 +20,10 @@ from sixfold_events.types.pipeline import (
     PipelineStatusChanged,
     PipelineTriggered,
 )
+from sixfold_events.unique_ids import NO_PIPELINE, PipelineId
 from sixfold_functions.pipeline import catalog, topics
 from sixfold_functions.pipeline.model import SKIPPED, SUCCEEDED, Execution, Pipeline, StageRun
+from sixfold_functions.pipeline.names import NameIndex
 
 REPLY_TIMEOUT_S = 30.0
 """How long `send` waits for the pipeline functions."""
@@ -44,8 +46,9 @@ class History:
     """The current state of all pipelines and of their recent executions."""
 
     def __init__(self) -> None:
-        self._pipelines: dict[str, Pipeline] = {}
-        self._executions: dict[str, dict[str, str]] = {}
+        self._pipelines: dict[PipelineId, Pipeline] = {}
+        self._names = NameIndex()
+        self._executions: dict[PipelineId, dict[str, str]] = {}
         """Executions as JSON, by pipeline and id.
 
         JSON needs a tenth of the memory of objects, and most are never read.
@@ -55,33 +58,47 @@ class History:
         """Stores the state in an event of the topic `pipeline.status`."""
         if not isinstance(event, PipelineStatusChanged):
             return
-        name, _, execution = event.entry.partition("/")
+        key, _, execution = event.entry.partition("/")
+        pipeline_id = PipelineId(key)
         if not execution:
-            self._pipelines[name] = msgspec.json.decode(event.document, type=Pipeline)
+            pipeline = self._pipelines[pipeline_id] = msgspec.json.decode(event.document, type=Pipeline)
+            self._names.update(pipeline_id, pipeline.name if pipeline.defined else "")
         elif event.document:
-            self._executions.setdefault(name, {})[execution] = event.document
+            self._executions.setdefault(pipeline_id, {})[execution] = event.document
         else:
-            self._executions.get(name, {}).pop(execution, None)
+            self._executions.get(pipeline_id, {}).pop(execution, None)
 
     def list_pipelines(self) -> list[Pipeline]:
-        """Returns the pipelines that exist, sorted by name."""
-        return [pipeline for _, pipeline in sorted(self._pipelines.items()) if pipeline.defined]
+        """Returns the pipelines that exist and have their name, sorted by name."""
+        named = [pipeline for pipeline in self._pipelines.values() if self._names.get_id(pipeline.name) == pipeline.id]
+        return sorted(named, key=lambda pipeline: pipeline.name)
 
     def pipeline(self, name: str) -> Pipeline:
         """Returns the state of the pipeline `name`. If no such pipeline exists, returns an empty state."""
-        return self._pipelines.get(name) or Pipeline(name=name)
+        return self._pipelines.get(self._names.get_id(name)) or Pipeline(id=NO_PIPELINE, name=name)
 
-    def find_execution(self, pipeline: str, execution: str) -> Execution | None:
+    def get_by_id(self, pipeline_id: PipelineId) -> Pipeline:
+        """Returns the state of a pipeline, also after its deletion. For an unknown id, returns an empty state."""
+        return self._pipelines.get(pipeline_id) or Pipeline(id=pipeline_id, name="")
+
+    def find_pipeline_id(self, execution: str) -> PipelineId:
+        """Returns the id of the pipeline that has an execution; empty if none has."""
+        return next((key for key, documents in self._executions.items() if execution in documents), NO_PIPELINE)
+
+    def find_execution(self, pipeline_id: PipelineId, execution: str) -> Execution | None:
         """Returns an execution, or None."""
-        document = self._executions.get(pipeline, {}).get(execution)
-        return None if document is None else msgspec.json.decode(document, type=Execution)
+        document = self._executions.get(pipeline_id, {}).get(execution)
+        return None if document is None else self._decode(document)
 
     def executions(self, pipeline: str) -> list[Execution]:
-        """Returns the executions of a pipeline, newest first."""
-        executions = [
-            msgspec.json.decode(document, type=Execution) for document in self._executions.get(pipeline, {}).values()
-        ]
-        return sorted(executions, key=lambda execution: -execution.number)
+        """Returns the executions of the pipeline with this name, newest first."""
+        documents = self._executions.get(self._names.get_id(pipeline), {})
+        return sorted(map(self._decode, documents.values()), key=lambda execution: -execution.number)
+
+    def _decode(self, document: str) -> Execution:
+        execution = msgspec.json.decode(document, type=Execution)
+        execution.pipeline = self.get_by_id(execution.pipeline_id).name or execution.pipeline
+        return execution
 
     def rollback_filter(self, pipeline: str, stage: str) -> Callable[[Execution], bool]:
         """Returns a test for the executions to which a rollback of `stage` can go. The newest one is the usual target.
@@ -92,13 +109,14 @@ class History:
         def get_stage_status(execution: Execution) -> str:
             return execution.stages.get(stage, StageRun(status=SKIPPED)).status
 
-        latest = self.find_execution(pipeline, self.pipeline(pipeline).latest.get(stage, ""))
+        state = self.pipeline(pipeline)
+        latest = self.find_execution(state.id, state.latest.get(stage, ""))
         if latest and get_stage_status(latest) == SKIPPED:
             latest = next(
                 (execution for execution in self.executions(pipeline) if get_stage_status(execution) != SKIPPED), latest
             )
         while latest and latest.rollback_to:  # a second rollback goes further back
-            latest = self.find_execution(pipeline, latest.rollback_to)
+            latest = self.find_execution(state.id, latest.rollback_to)
 
         def is_target(execution: Execution) -> bool:
             is_earlier = latest is None or (execution.number < latest.number and not execution.rollback_to)
@@ -109,9 +127,9 @@ class History:
 
     def iter_active(self) -> Iterator[Execution]:
         """Yields each execution that has not ended yet, for all pipelines."""
-        for pipeline in self.list_pipelines():
+        for pipeline in list(self._pipelines.values()):
             yield from filter(
-                None, (self.find_execution(pipeline.name, execution_id) for execution_id in pipeline.active)
+                None, (self.find_execution(pipeline.id, execution_id) for execution_id in pipeline.active)
             )
 
     def search(self, text: str) -> Iterator[Execution]:
@@ -122,7 +140,7 @@ class History:
             for document in documents_by_id.values()
             if text in document
         ]
-        return (msgspec.json.decode(document, type=Execution) for document in documents)
+        return map(self._decode, documents)
 
 
 async def _create_topics(process: Process) -> None:
@@ -160,12 +178,13 @@ async def send(
     """
     deadline_s = process.clock.monotonic() + REPLY_TIMEOUT_S
     outcome = "The request is stored, and is carried out when the pipeline functions run"
+    name = (await read_history(process)).get_by_id(request.pipeline).name or request.pipeline
     timeout_error = ReplyTimeoutError(
-        f"the request to pipeline {request.pipeline} is stored, but got no reply within {REPLY_TIMEOUT_S:g} s. It is "
+        f"the request to pipeline {name} is stored, but got no reply within {REPLY_TIMEOUT_S:g} s. It is "
         "carried out when the pipeline functions run; check them with `sixfold status`"
     )
     try:
-        with Wait(f"waiting for the reply of pipeline {request.pipeline}", needs="functions", outcome=outcome):
+        with Wait(f"waiting for the reply of pipeline {name}", needs="functions", outcome=outcome):
             reply = await (await process.resources.get(_open_requests)).client.request(
                 request, timeout_s=REPLY_TIMEOUT_S
             )
@@ -176,7 +195,7 @@ async def send(
         raise RejectedError(reply.code, reply.message)
     while process.clock.monotonic() < deadline_s:  # the reply is in another topic, so it may come first
         current_history = await read_history(process)
-        state = current_history.pipeline(request.pipeline)
+        state = current_history.get_by_id(request.pipeline)
         entry = (await catalog.read(process))[catalog.PIPELINES].get(request.pipeline)
         defined = entry.defined if entry else 0
         if state.sequence >= reply.sequence and defined == state.defined:

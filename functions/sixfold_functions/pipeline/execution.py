@@ -313,6 +313,7 @@ class PipelineStateMachine:
         return msgspec.structs.replace(
             target,
             id=new_id,
+            pipeline=self.pipeline.name,
             number=self.pipeline.executions + 1,
             trigger=trigger,
             detail=detail,
@@ -369,7 +370,7 @@ class PipelineStateMachine:
             return run
         limit_s = work.get_time_limit_s(action)
         timeout_report = ActionReported(
-            pipeline=execution.pipeline,
+            pipeline=execution.pipeline_id,
             execution=execution.id,
             run=run.id,
             status=ABANDONED,
@@ -460,6 +461,7 @@ class PipelineStateMachine:
         self.events.append(
             CommitStatusPosted(
                 repository=origin.repository,
+                repository_id=origin.repository_id,
                 commit=origin.commit,
                 context=f"pipeline/{execution.pipeline}",
                 state=state,

@@ -29,11 +29,13 @@ from sixfold_events.types.pipeline import (
     PipelineTriggered,
     RemoteChanged,
 )
+from sixfold_events.unique_ids import PipelineId, to_pipeline_id, to_repository_id
 from sixfold_functions.git import client as git
-from sixfold_functions.pipeline import model, permission, requests, tasks, triggers
+from sixfold_functions.pipeline import client, model, names, permission, requests, tasks, triggers
 from sixfold_functions.pipeline.api import invocation
 from sixfold_functions.pipeline.build import buildspec, runner
 from sixfold_functions.pipeline.connections import connection, mirroring
+from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
 from sixfold_functions.pipeline.rows import TABLE, PipelineRows
 
@@ -46,13 +48,20 @@ REMOTE_RETRY = Retry(attempts_max=12, backoff_s=1.0, backoff_max_s=300.0)
 
 @function(
     name="pipeline.source",
-    on=[GitPushed, PullRequestChanged],
-    emits=[PipelineTriggered],
+    on=[GitPushed, PullRequestChanged, GitCatalogChanged],
+    emits=[PipelineTriggered, PipelineDefined],
     reads=[PipelineCatalogChanged],
 )
-async def source(change: GitPushed | PullRequestChanged, ctx: Context) -> None:
-    """Requests an execution of each pipeline whose filters match a push or a pull request."""
-    ctx.emit(*await triggers.match_triggers(ctx.process, change, ctx.event_id))
+async def source(change: GitPushed | PullRequestChanged | GitCatalogChanged, ctx: Context) -> None:
+    """Requests an execution of each pipeline whose filters match a push or a pull request.
+
+    Also renames or deletes the pipeline of a repository that was renamed or deleted.
+    """
+    if not isinstance(change, GitCatalogChanged):
+        ctx.emit(*await triggers.match_triggers(ctx.process, change, ctx.event_id))
+    elif repository_id := git.get_changed_repository(change):
+        pipeline_id = to_pipeline_id(repository_id)
+        ctx.emit(PipelineDefined(pipeline=pipeline_id, change="rename" if change.document else "delete"))
 
 
 @function(
@@ -74,6 +83,7 @@ async def advance(request: requests.Request, ctx: Context) -> None:
     rows = PipelineRows(ctx, request.pipeline)
     machine = await rows.load(request)
     try:
+        await _follow_repository(machine, request, ctx)
         requests.handle(machine, request)
     except requests.RejectionError as rejection:
         ctx.log.info("request rejected", action="pipeline.rejected", pipeline=request.pipeline, reason=str(rejection))
@@ -90,6 +100,22 @@ async def advance(request: requests.Request, ctx: Context) -> None:
     ctx.reply(PipelineReplied(pipeline=request.pipeline, code="", message="", sequence=machine.pipeline.sequence))
 
 
+async def _follow_repository(machine: PipelineStateMachine, request: requests.Request, ctx: Context) -> None:
+    """Gives a pipeline the current name of its repository. Each request does so, because events can be late.
+
+    Raises RejectionError for a `pipeline.yaml` whose pipeline was deleted while the request waited.
+    """
+    origin = request.origin if isinstance(request, PipelineTriggered) else None
+    repository_id, name = to_repository_id(request.pipeline), ""
+    if repository_id and (origin or machine.declaration):
+        repositories = await ctx.resource(git.open_repositories)
+        name = repositories.find_name(repository_id, origin.repository if origin else machine.pipeline.name)
+    if name:
+        requests.rename(machine, name)
+    elif origin and machine.declaration is None:
+        raise requests.RejectionError("PipelineNotFound", f"Pipeline '{origin.repository}' was deleted.")
+
+
 @function(
     name="pipeline.task",
     on=ActionRequested,
@@ -101,7 +127,7 @@ async def advance(request: requests.Request, ctx: Context) -> None:
 )
 async def task(request: ActionRequested, ctx: Context) -> None:
     """Carries out a source action, a deployment or a rule."""
-    work = msgspec.json.decode(request.work, type=Work)
+    work = names.with_current_names(ctx.process, msgspec.json.decode(request.work, type=Work))
     outcome: Event | datetime.datetime | None
     try:
         outcome = await tasks.run(ctx.process, work)
@@ -116,12 +142,14 @@ async def task(request: ActionRequested, ctx: Context) -> None:
         ctx.emit(outcome)
 
 
-@function(name="pipeline.deployed", on=DeploymentFinished, emits=[ActionReported])
+@function(name="pipeline.deployed", on=DeploymentFinished, emits=[ActionReported], reads=[PipelineStatusChanged])
 async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
     """Reports the result of a deployment to the execution that requested it."""
     if not finished.creator.startswith(tasks.CREATOR):
         return
-    pipeline, _, execution = finished.creator.removeprefix(tasks.CREATOR).partition("/")
+    name, _, execution = finished.creator.removeprefix(tasks.CREATOR).partition("/")
+    history = await client.read_history(ctx.process)
+    pipeline = history.find_pipeline_id(execution) or history.pipeline(name).id or PipelineId(name)
     succeeded = finished.status == SUCCEEDED
     ctx.emit(
         ActionReported(
@@ -151,7 +179,7 @@ async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
 )
 async def build(request: BuildRequested, ctx: Context) -> None:
     """Runs a build and reports its result. Stops if its run is abandoned or has failed."""
-    work = msgspec.json.decode(request.work, type=Work)
+    work = names.with_current_names(ctx.process, msgspec.json.decode(request.work, type=Work))
     if result := await runner.run_build(work, ctx):
         ctx.emit(result)
     await runner.prune_if_due(ctx)
@@ -169,7 +197,7 @@ async def build(request: BuildRequested, ctx: Context) -> None:
 )
 async def invoke(request: ActionRequested, ctx: Context) -> None:
     """Calls the function of a Lambda action or rule. That function reports the result itself."""
-    work = msgspec.json.decode(request.work, type=Work)
+    work = names.with_current_names(ctx.process, msgspec.json.decode(request.work, type=Work))
     if work.action.provider not in model.LAMBDA_PROVIDERS or work.job is None:
         return
     try:
@@ -217,7 +245,7 @@ async def mirror(changed: RemoteChanged, ctx: Context) -> None:
 async def report(status: CommitStatusPosted, ctx: Context) -> None:
     """Posts the commit statuses of a connected repository to GitHub or Bitbucket, in order."""
     link = await connection.find(ctx.process, status.repository)
-    if link is not None:
+    if link is not None and status.repository_id in ("", link.repository_id):
         from sixfold_functions.pipeline.connections import statuses  # most systems never need its HTTP client
 
         client = await ctx.resource(statuses.StatusClient)

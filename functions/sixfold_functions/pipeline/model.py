@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import msgspec
 
 from sixfold_events.types.pipeline import Artifact, Origin
+from sixfold_events.unique_ids import PipelineId
 
 IN_PROGRESS, SUCCEEDED, FAILED, ABANDONED = "InProgress", "Succeeded", "Failed", "Abandoned"
 SKIPPED, OVERRIDDEN = "Skipped", "Overridden"
@@ -319,6 +320,8 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
     """One run of a pipeline through its stages."""
 
     pipeline: str
+    """Name of the pipeline at the start. `client.History` replaces it by the current name."""
+    pipeline_id: PipelineId
     id: str
     number: int
     """Counts the executions of the pipeline from 1."""
@@ -330,6 +333,8 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
     actor: str
     started_at_ms: int
     changed_at_ms: int
+    incarnation: int = 0
+    """As in `Pipeline`."""
     detail: str = ""
     origin: Origin | None = None
     concurrency_group: str = ""
@@ -406,7 +411,10 @@ class DisabledTransition(msgspec.Struct, frozen=True, kw_only=True):
 class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The state that the executions of a pipeline share."""
 
+    id: PipelineId
     name: str
+    incarnation: int = 0
+    """The first value of `defined`. A pipeline that is deleted and created again has a higher one."""
     sequence: int = 0
     """Increases with each change of the pipeline or one of its executions, also after a deletion."""
     defined: int = 0
@@ -433,6 +441,9 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that is needed to run one action or rule once: its settings, its input artifacts and its role."""
 
     pipeline: str
+    """Name of the pipeline at the start of the execution."""
+    pipeline_id: PipelineId
+    incarnation: int = 0
     execution: str
     number: int
     stage: str

@@ -15,8 +15,10 @@ from collections.abc import Mapping
 from sixfold import errors
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
+from sixfold_events.unique_ids import to_repository_id
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
+from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.model import Work
 from sixfold_functions.policy import trust_policy
 
@@ -36,17 +38,32 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
     name = work.role_arn.rpartition("/")[2]
     ref = work.concurrency_group or (work.origin.ref if work.origin else "")
 
-    advice = f"`sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE` creates one"
-    try:
-        session = iam.create_pipeline_session(directory, name, work.pipeline, now_s, ref=ref)
-    except AwsError:
-        ref_clause = f" for {ref}" if ref else ""
-        raise DeniedError(
-            f"there is no role {name} that trusts the pipeline {work.pipeline}{ref_clause}; {advice}"
-        ) from None
-    if work.in_file and not trust_policy.restricts_pipelines(directory.roles[name].trust):
-        raise DeniedError(f"the role {name} trusts all pipelines; pipeline.yaml needs one that names its own. {advice}")
-    return session
+    repository_id = to_repository_id(work.pipeline_id)
+    pipeline, trusted_names = work.pipeline, [work.pipeline]
+    if repository_id is not None and name in directory.roles:
+        pipeline = git.open_repositories(process).find_name(repository_id, work.pipeline)
+        if not pipeline:
+            raise DeniedError(f"the repository {work.pipeline} was deleted, so its pipeline has no role")
+        pipeline_catalog = await catalog.read(process)
+        own_names = iam.list_trusted_names(directory.roles[name], work.pipeline_id, pipeline)
+        # The roles of a pipeline of the API need iam:PassRole, which a repository with its name must not bypass.
+        trusted_names = [own_name for own_name in own_names if not pipeline_catalog.is_from_api(own_name)]
+
+    advice = f"`sixfold role create NAME --for-pipeline {pipeline} --policy FILE` creates one"
+    for trusted_name in trusted_names:
+        try:
+            session = iam.create_pipeline_session(directory, name, trusted_name, now_s, ref=ref)
+        except AwsError:
+            continue
+        if work.in_file and not trust_policy.restricts_pipelines(directory.roles[name].trust):
+            raise DeniedError(
+                f"the role {name} trusts all pipelines; pipeline.yaml needs one that names its own. {advice}"
+            )
+        return session
+    if pipeline not in trusted_names:
+        raise DeniedError(f"the role {name} trusts another pipeline that has or had the name {pipeline}; {advice}")
+    ref_clause = f" for {ref}" if ref else ""
+    raise DeniedError(f"there is no role {name} that trusts the pipeline {pipeline}{ref_clause}; {advice}")
 
 
 async def require(

@@ -90,6 +90,16 @@ def handle(machine: PipelineStateMachine, request: Request) -> None:
     machine.advance()
 
 
+def rename(machine: PipelineStateMachine, name: str) -> None:
+    """Gives the pipeline of a repository the repository's current name."""
+    if name == machine.pipeline.name:
+        return
+    machine.pipeline.name = name
+    if machine.declaration is not None:
+        machine.declaration = msgspec.structs.replace(machine.declaration, name=name)
+        machine.pipeline.defined = machine.pipeline.sequence + 1
+
+
 def _require_declaration(machine: PipelineStateMachine) -> Declaration:
     if machine.declaration is None:
         raise RejectionError("PipelineNotFound", f"Pipeline '{machine.pipeline.name}' does not exist.")
@@ -107,6 +117,7 @@ def _replace_declaration(machine: PipelineStateMachine, new: Declaration, *, in_
     pipeline, old = machine.pipeline, machine.declaration
     machine.declaration = msgspec.structs.replace(new, version=old.version + 1 if old else 1)
     pipeline.defined, pipeline.in_file = pipeline.sequence + 1, in_file
+    pipeline.incarnation = pipeline.incarnation or pipeline.defined
     pipeline.created_at_ms = pipeline.created_at_ms or machine.now_ms
     names = {stage.name for stage in new.stages}
     if not in_file:  # the file of another branch may have other stages
@@ -118,7 +129,9 @@ def _replace_declaration(machine: PipelineStateMachine, new: Declaration, *, in_
 
 
 def _define(machine: PipelineStateMachine, request: PipelineDefined) -> None:
-    name = request.pipeline
+    name = machine.pipeline.name
+    if request.change == "rename":
+        return
     if request.change == "delete":
         for execution in machine.list_active():
             machine.abandon(execution, "the pipeline was deleted")
@@ -126,7 +139,8 @@ def _define(machine: PipelineStateMachine, request: PipelineDefined) -> None:
                 execution.reason = "the pipeline was deleted"
                 machine.move(execution, Cause.STOPPED)
         machine.advance()
-        machine.pipeline, machine.declaration = Pipeline(name=name, sequence=machine.pipeline.sequence), None
+        machine.pipeline = Pipeline(id=request.pipeline, name=name, sequence=machine.pipeline.sequence)
+        machine.declaration = None
         return
     if request.change == "create" and machine.declaration is not None:
         raise RejectionError("PipelineNameInUse", f"A pipeline with the name '{name}' already exists")
@@ -153,6 +167,8 @@ def _trigger(machine: PipelineStateMachine, request: PipelineTriggered) -> None:
         return
     execution = Execution(
         pipeline=pipeline.name,
+        pipeline_id=pipeline.id,
+        incarnation=pipeline.incarnation,
         id=request.execution,
         number=pipeline.executions + 1,
         declaration=declaration,
@@ -186,8 +202,8 @@ def _load_from_file(machine: PipelineStateMachine, request: PipelineTriggered) -
     If a push starts an execution, this declaration also replaces the pipeline's current one.
     """
     old = machine.declaration
-    new = Declaration(name=request.pipeline, stages=[]) if request.problem else _parse_declaration(request.declaration)
-    new = msgspec.structs.replace(new, version=old.version if old else 1)
+    new = Declaration(name="", stages=[]) if request.problem else _parse_declaration(request.declaration)
+    new = msgspec.structs.replace(new, name=machine.pipeline.name, version=old.version if old else 1)
     is_shown = not (request.problem or request.ignored or (request.origin and request.origin.pull_request))
     if old is None or (new != old and (is_shown or not old.stages)):
         _replace_declaration(machine, new, in_file=True)
@@ -232,7 +248,7 @@ def _stop(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
     if execution is None or execution.phase not in model.ACTIVE:
         raise RejectionError(
             "PipelineExecutionNotStoppable",
-            f"The pipeline execution with ID '{request.execution}' in '{request.pipeline}' can't be stopped now. Either "
+            f"The pipeline execution with ID '{request.execution}' in '{machine.pipeline.name}' can't be stopped now. Either "
             "it does not exist in the pipeline, or the pipeline execution has no action executions in progress.",
         )
     if execution.phase is Phase.STOPPING and request.signal == "stop":
@@ -244,9 +260,9 @@ def _stop(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
         machine.move(execution, Cause.STOPPED)
 
 
-def _check_stage(request: PipelineSignalled, declaration: Declaration) -> None:
+def _check_stage(machine: PipelineStateMachine, request: PipelineSignalled, declaration: Declaration) -> None:
     if declaration.stage(request.stage) is None:
-        message = f"Pipeline '{request.pipeline}' does not have a stage with name '{request.stage}'"
+        message = f"Pipeline '{machine.pipeline.name}' does not have a stage with name '{request.stage}'"
         raise RejectionError("StageNotFound", message)
 
 
@@ -257,7 +273,7 @@ def _find_in_stage(machine: PipelineStateMachine, request: PipelineSignalled) ->
     Raises RejectionError if the stage does not exist.
     """
     execution = machine.executions.get(request.execution)
-    _check_stage(request, execution.declaration if execution else _require_declaration(machine))
+    _check_stage(machine, request, execution.declaration if execution else _require_declaration(machine))
     if execution is None or not execution.declaration.stages or execution.stage.name != request.stage:
         return None
     latest = machine.executions.get(machine.pipeline.latest.get(request.stage, ""), execution)
@@ -277,7 +293,7 @@ def _retry(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
     if execution is None or execution.phase not in (Phase.FAILED, Phase.STOPPED) or not execution.stages:
         raise RejectionError(
             "StageNotRetryable",
-            f"The stage named {request.stage} in the {request.pipeline} pipeline can't be retried now. Either it "
+            f"The stage named {request.stage} in the {machine.pipeline.name} pipeline can't be retried now. Either it "
             f"contains no failed actions, the execution '{request.execution}' is already superseded, or the pipeline "
             "definition has changed since the action(s) failed.",
         )
@@ -298,7 +314,7 @@ def _override(machine: PipelineStateMachine, request: PipelineSignalled) -> None
         raise RejectionError(
             "ConditionNotOverridable",
             f"The condition type {kind} in stage {request.stage} cannot be overridden now. Either it contains no "
-            f"failed or in-progress rule, the execution '{request.pipeline}' is already superseded, or the pipeline "
+            f"failed or in-progress rule, the execution '{machine.pipeline.name}' is already superseded, or the pipeline "
             "definition has changed since the rules(s) failed.",
         )
     states[kind] = model.OVERRIDDEN
@@ -312,11 +328,11 @@ def _rollback(machine: PipelineStateMachine, request: PipelineSignalled) -> None
     if request.option in machine.executions:
         return
     target, stage = machine.executions.get(request.execution), request.stage
-    _check_stage(request, target.declaration if target else _require_declaration(machine))
+    _check_stage(machine, request, target.declaration if target else _require_declaration(machine))
     if target is None:
         raise RejectionError(
             "PipelineExecutionNotFound",
-            f"Pipeline Execution with id '{request.execution}' does not exist in pipeline with name '{request.pipeline}'",
+            f"Pipeline Execution with id '{request.execution}' does not exist in pipeline with name '{machine.pipeline.name}'",
         )
     if machine.is_outdated(target):
         raise RejectionError("PipelineExecutionOutdated", "The execution ran in an earlier version of the pipeline.")
@@ -335,7 +351,7 @@ def _rollback(machine: PipelineStateMachine, request: PipelineSignalled) -> None
 def _set_transition(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
     key = f"{request.option}/{request.stage}"
     if key not in machine.pipeline.disabled:
-        _check_stage(request, _require_declaration(machine))
+        _check_stage(machine, request, _require_declaration(machine))
     if request.signal == "enable":
         machine.pipeline.disabled.pop(key, None)
     else:

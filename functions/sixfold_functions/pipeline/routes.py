@@ -45,8 +45,14 @@ class _LogEndpoint:
         process, name, run = self._process, request.path_params["pipeline"], request.path_params["run"]
         await self._authorize(request, name)
         history = await client.read_history(process)
+        pipeline_id = history.pipeline(name).id
         execution = next(
-            (candidate for candidate in history.search(run) if candidate.pipeline == name and candidate.run(run)), None
+            (
+                candidate
+                for candidate in history.search(run)
+                if candidate.pipeline_id == pipeline_id and candidate.run(run)
+            ),
+            None,
         )
         if execution is None:
             raise Problem(404, "this pipeline has no such run; ListActionExecutions has their `actionExecutionId`")
@@ -56,7 +62,7 @@ class _LogEndpoint:
 
         async def has_ended() -> bool:
             latest = (await client.read_history(process, age_s_max=_HISTORY_AGE_S_MAX)).find_execution(
-                name, execution.id
+                pipeline_id, execution.id
             )
             state = latest.run(run) if latest else None
             return state is None or state.status != model.IN_PROGRESS

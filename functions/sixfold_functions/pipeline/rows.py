@@ -11,6 +11,7 @@ from sixfold_events.types.pipeline import (
     PipelineDefined,
     PipelineStatusChanged,
 )
+from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.pipeline import catalog, requests
 from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import Declaration, Execution, Pipeline
@@ -31,17 +32,18 @@ def _find_ids_in_use(pipeline: Pipeline) -> set[str]:
 class PipelineRows:
     """Loads and stores the state of one pipeline, in the table `state`.
 
-    Keys: `<pipeline>` for its state, `<pipeline>/declaration`, `<pipeline>/executions/<id>`, and
+    Keys: `<pipeline>`, which is its id, for its state,
+    `<pipeline>/declaration`, `<pipeline>/executions/<id>`, and
     `<pipeline>/numbers/<number>` for the id of an execution. One table is enough for a commit without a transaction.
     """
 
-    def __init__(self, ctx: Context, name: str) -> None:
+    def __init__(self, ctx: Context, pipeline_id: PipelineId) -> None:
         self._ctx = ctx
         self._pipelines = ctx.table(TABLE, Pipeline)
         self._declarations = ctx.table(TABLE, Declaration)
         self._executions = ctx.table(TABLE, Execution)
         self._ids = ctx.table(TABLE, str)
-        self._name = name
+        self._key = pipeline_id
 
     async def load(self, request: requests.Request) -> PipelineStateMachine:
         pipeline = await self._get_pipeline()
@@ -49,7 +51,7 @@ class PipelineRows:
         for execution_id in requests.list_executions_to_load(pipeline, request):
             if (execution := await self._get_execution(execution_id)) is not None:
                 executions[execution.id] = execution
-        declaration = await self._declarations.get(f"{self._name}/declaration")
+        declaration = await self._declarations.get(f"{self._key}/declaration")
         return PipelineStateMachine(pipeline, declaration, executions, clock.now_ms(self._ctx.clock))
 
     async def store(self, machine: PipelineStateMachine, request: requests.Request) -> None:
@@ -58,12 +60,14 @@ class PipelineRows:
         The pipeline is published last, so a reader that sees it has already seen the executions.
         """
         before, pipeline = await self._get_pipeline(), machine.pipeline
+        if not (before.defined or pipeline.defined):
+            return
         if pipeline.defined != before.defined:
             self._define(machine, request)
         changes: dict[str, Execution | None] = {}
         for execution in machine.executions.values():
             if execution.number > before.executions:
-                self._ids.put(f"{self._name}/numbers/{execution.number}", execution.id)
+                self._ids.put(f"{self._key}/numbers/{execution.number}", execution.id)
             if execution != await self._get_execution(execution.id):
                 changes[execution.id] = execution
         for execution_id in await self._remove_old_executions(machine, before):
@@ -72,24 +76,24 @@ class PipelineRows:
             self._store_execution(execution_id, changed)
         if changes or pipeline != before:
             pipeline.sequence += 1
-            self._pipelines.put(self._name, pipeline)
-            self._ctx.emit(PipelineStatusChanged(entry=self._name, document=msgspec.json.encode(pipeline).decode()))
+            self._pipelines.put(self._key, pipeline)
+            self._ctx.emit(PipelineStatusChanged(entry=self._key, document=msgspec.json.encode(pipeline).decode()))
 
     async def _get_pipeline(self) -> Pipeline:
-        return await self._pipelines.get(self._name) or Pipeline(name=self._name)
+        return await self._pipelines.get(self._key) or Pipeline(id=self._key, name=self._key)
 
     async def _get_execution(self, execution_id: str) -> Execution | None:
-        return await self._executions.get(f"{self._name}/executions/{execution_id}")
+        return await self._executions.get(f"{self._key}/executions/{execution_id}")
 
     def _store_execution(self, execution_id: str, execution: Execution | None) -> None:
         """Stores and publishes an execution. None deletes it."""
-        key = f"{self._name}/executions/{execution_id}"
+        key = f"{self._key}/executions/{execution_id}"
         if execution is None:
             self._executions.delete(key)
         else:
             self._executions.put(key, execution)
         document = "" if execution is None else msgspec.json.encode(execution).decode()
-        self._ctx.emit(PipelineStatusChanged(entry=f"{self._name}/{execution_id}", document=document))
+        self._ctx.emit(PipelineStatusChanged(entry=f"{self._key}/{execution_id}", document=document))
 
     async def _remove_old_executions(self, machine: PipelineStateMachine, before: Pipeline) -> list[str]:
         """Deletes the numbers of executions that are no longer kept. Returns the ids of the executions to delete."""
@@ -108,7 +112,7 @@ class PipelineRows:
             if execution is not None and execution.number <= newest_number - EXECUTIONS_MAX:
                 old_ids.append(execution_id)
         for number in range(first_number, last_number + 1):
-            key = f"{self._name}/numbers/{number}"
+            key = f"{self._key}/numbers/{number}"
             expired_id = await self._ids.get(key)
             if expired_id is not None and expired_id not in retained_ids:
                 old_ids.append(expired_id)
@@ -118,12 +122,16 @@ class PipelineRows:
     def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
         declaration, pipeline = machine.declaration, machine.pipeline
         if declaration is None:
-            self._declarations.delete(f"{self._name}/declaration")
-            self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.delete(self._name)))
+            self._declarations.delete(f"{self._key}/declaration")
+            self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.delete(self._key)))
+            if self._key != pipeline.name:  # the API deletes tags itself, but not after the deletion of a repository
+                self._ctx.emit(catalog.STORE.to_event(catalog.TAGS.delete(self._key)))
             return
-        self._declarations.put(f"{self._name}/declaration", declaration)
+        self._declarations.put(f"{self._key}/declaration", declaration)
         # The API's declaration has fields that `Declaration` lacks, and GetPipeline returns them.
-        api_declaration = json.loads(request.declaration) if isinstance(request, PipelineDefined) else None
+        api_declaration = (
+            json.loads(request.declaration) if isinstance(request, PipelineDefined) and request.declaration else None
+        )
         entry = catalog.PipelineEntry(
             declaration={**(api_declaration or msgspec.to_builtins(declaration)), "version": declaration.version},
             in_file=pipeline.in_file,
@@ -131,4 +139,4 @@ class PipelineRows:
             updated_s=machine.now_ms / 1000,
             defined=pipeline.defined,
         )
-        self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.put(self._name, entry)))
+        self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.put(self._key, entry)))

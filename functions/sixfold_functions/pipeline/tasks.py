@@ -52,7 +52,7 @@ class ConfigurationError(errors.SixfoldError):
 def build_report(work: Work, status: str, summary: str, **fields: Any) -> ActionReported:
     """Creates the event that tells a pipeline the `status` of one of its actions or rules, described by `work`."""
     return ActionReported(
-        pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, summary=summary, **fields
+        pipeline=work.pipeline_id, execution=work.execution, run=work.run, status=status, summary=summary, **fields
     )
 
 
@@ -88,7 +88,7 @@ async def _has_ended(process: Process, work: Work) -> bool:
     For example, it ends when its pipeline execution is stopped.
     """
     history = await client.read_history(process)
-    execution = history.find_execution(work.pipeline, work.execution)
+    execution = history.find_execution(work.pipeline_id, work.execution)
     if execution is None:  # its state may be published after this request
         return process.clock.now() - work.started_at_ms / 1000 > ALARM_POLL_INTERVAL_S
     action_run = execution.run(work.run)

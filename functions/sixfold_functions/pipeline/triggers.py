@@ -17,6 +17,7 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import Origin, PipelineTriggered
+from sixfold_events.unique_ids import PipelineId, to_pipeline_id
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, definition
 from sixfold_functions.pipeline.model import (
@@ -42,7 +43,11 @@ def resolve_origin(repositories: git.GitRepositories, repository: str, revision:
     if not commits:
         raise git.RevisionNotFoundError(f"repository '{repository}' has no commits yet; push one")
     return Origin(
-        repository=repository, commit=commits[0].commit, ref=ref, message=commits[0].subject[:MESSAGE_CHARS_MAX]
+        repository=repository,
+        repository_id=repositories.get_id(repository),
+        commit=commits[0].commit,
+        ref=ref,
+        message=commits[0].subject[:MESSAGE_CHARS_MAX],
     )
 
 
@@ -86,6 +91,10 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
     ):
         return []
     repositories = await process.resources.get(git.open_repositories)
+    current_name = repositories.find_name(change.repository_id, change.repository)
+    if not current_name:
+        return []
+    change = msgspec.structs.replace(change, repository=current_name)
     try:
         origin, in_file = await asyncio.to_thread(_inspect_change, repositories, change)
     except (git.RepositoryNotFoundError, git.RevisionNotFoundError):  # deleted since then, or a tag of a tree
@@ -97,7 +106,7 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
     variables = {name: value for name, _, value in pairs}
     matcher = _Matcher(repositories, change)
 
-    def build_request(pipeline: str, trigger: str, **extra_fields: object) -> PipelineTriggered:
+    def build_request(pipeline: PipelineId, trigger: str, **extra_fields: object) -> PipelineTriggered:
         fields = {"pipeline": pipeline, "execution": derive_id(pipeline, event_id), "trigger": trigger, **extra_fields}
         actor = change.pusher if isinstance(change, GitPushed) else change.actor
         detail = origin.ref if is_push else f"pull request {origin.pull_request}"
@@ -105,6 +114,11 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
             {"actor": actor, "detail": detail, "origin": origin, **fields}, PipelineTriggered, from_attributes=True
         )
 
+    pipeline_catalog = await catalog.read(process)
+    # A pipeline of the API with the repository's name gets the request, and shows why the file is not used.
+    own_id = (
+        PipelineId(current_name) if pipeline_catalog.is_from_api(current_name) else to_pipeline_id(origin.repository_id)
+    )
     requests = []
     if isinstance(in_file, Declaration):
         filters = in_file.triggers[0].git_configuration
@@ -114,20 +128,16 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
             else await matcher.explain_mismatch(filters)
         )
         requests.append(
-            build_request(
-                change.repository, "WebhookV2", variables=variables, ignored=ignored, **_to_trigger_fields(in_file)
-            )
+            build_request(own_id, "WebhookV2", variables=variables, ignored=ignored, **_to_trigger_fields(in_file))
         )
     elif in_file is not None and is_push and SKIP_OPTION not in options:
-        requests.append(build_request(change.repository, "WebhookV2", **_to_trigger_fields(in_file)))
+        requests.append(build_request(own_id, "WebhookV2", **_to_trigger_fields(in_file)))
     if SKIP_OPTION not in options:
         started_names = set()
-        for name, action, filters, trigger in _find_watchers(
-            await catalog.read(process), repositories, change.repository
-        ):
+        for name, action, filters, trigger in _find_watchers(pipeline_catalog, repositories, change.repository):
             if name not in started_names and not await matcher.explain_mismatch(filters):
                 started_names.add(name)
-                requests.append(build_request(name, trigger, revisions={action.name: origin.commit}))
+                requests.append(build_request(PipelineId(name), trigger, revisions={action.name: origin.commit}))
     return requests
 
 
@@ -312,7 +322,7 @@ async def start(
     Without `ref`, it runs for `revisions["source"]`, or else for the default branch.
     """
     request = PipelineTriggered(
-        pipeline=name,
+        pipeline=PipelineId(name),
         execution=execution,
         trigger=trigger,
         actor=actor,
@@ -339,7 +349,9 @@ async def start(
         raise UsageError(f"commit {origin.commit[:12]} of repository '{name}' has no {definition.FILE}; push one")
     if isinstance(declaration, str):
         raise UsageError(declaration)
-    return msgspec.structs.replace(request, origin=origin, **_to_trigger_fields(declaration))
+    return msgspec.structs.replace(
+        request, pipeline=to_pipeline_id(origin.repository_id), origin=origin, **_to_trigger_fields(declaration)
+    )
 
 
 def _to_full_ref(name: str, refs: Sequence[str]) -> str:

@@ -60,6 +60,8 @@ def build_work(execution: Execution, run: Run) -> Work:
             )
     return Work(
         pipeline=execution.pipeline,
+        pipeline_id=execution.pipeline_id,
+        incarnation=execution.incarnation,
         execution=execution.id,
         number=execution.number,
         stage=run.stage,
@@ -166,5 +168,11 @@ def build_source_outputs(action: Action, origin: Origin) -> tuple[dict[str, str]
         "SourceBranchName": branch if origin.pull_request else "",
         "DestinationBranchName": origin.destination_ref.removeprefix("refs/heads/"),
     }
-    artifact = Artifact(format="git", repository=origin.repository, revision=origin.commit, summary=get_subject(origin))
+    artifact = Artifact(
+        format="git",
+        repository=origin.repository,
+        repository_id=origin.repository_id,
+        revision=origin.commit,
+        summary=get_subject(origin),
+    )
     return variables, {output.name: artifact for output in action.output_artifacts}

@@ -443,6 +443,21 @@ def resolve_principal_ids(policy: Policy, identify: Identify) -> dict[str, str]:
     return {name: unique_id for name, unique_id in ids.items() if unique_id}
 
 
+def select_caller_arns(arns: Sequence[str], unique_id: str, bound: Mapping[str, str]) -> tuple[str, ...]:
+    """Returns the ARNs by which a stored policy or grant refers to a caller that has `arns` and `unique_id`.
+
+    `bound` maps ARNs to the ids that they had when the policy was stored. So the result includes the ARN that a user
+    had before a rename, and omits an ARN that belonged to another user or role.
+    """
+    current = [arn for arn in arns if bound.get(arn, unique_id) == unique_id]
+    former = [arn for arn, bound_id in bound.items() if bound_id == unique_id and _is_user(arn) and arn not in arns]
+    return (*current, *former)
+
+
+def _is_user(arn: str) -> bool:
+    return arn.split(":", 5)[-1].startswith("user/")
+
+
 def replace_deleted_principals(text: str, bound: Mapping[str, str], identify: Identify) -> str:
     """Returns the policy `text` with the ARN of each deleted user or role replaced by its unique id, as AWS does.
 

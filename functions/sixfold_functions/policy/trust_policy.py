@@ -138,6 +138,17 @@ def restricts_pipelines(policy: Policy) -> bool:
     )
 
 
+def list_pipeline_names(policy: Policy) -> set[str]:
+    """Returns the names of pipelines, and the patterns, in a trust policy's conditions on `aws:SourceArn`."""
+    return {
+        value.rpartition(":")[2]
+        for statement in policy
+        for condition in statement.conditions
+        if condition_keys.fold(condition.key) == condition_keys.fold("aws:SourceArn")
+        for value in condition.values
+    }
+
+
 def _pins_pipeline(statement: Statement) -> bool:
     return statement.effect is Effect.DENY or any(
         condition_keys.fold(condition.key) == condition_keys.fold("aws:SourceArn")

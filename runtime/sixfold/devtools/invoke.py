@@ -96,8 +96,9 @@ async def invoke(
             result = dry_run.DryRunResult(
                 record=record, event_id=result.event_id, error=error, duration_s=result.duration_s
             )
-        # Without a position in the log, the ids of the outputs are derived from the event's id.
-        outputs = [_with_id(function, result.event_id, index, output) for index, output in enumerate(result.outputs)]
+        # Without a position in the log, the ids of the outputs are derived from the event's source and id.
+        cause = f"invoke/{len(attributes.source)}/{attributes.source}/{result.event_id}"
+        outputs = [_with_id(function, cause, index, output) for index, output in enumerate(result.outputs)]
         if emit and outputs:
             await process.require_bus().publish(outputs)
         return _to_invocation(function, result, outputs, emitted=emit and bool(outputs))
@@ -222,8 +223,8 @@ def _to_invocation(
     )
 
 
-def _with_id(function: AnyFunction, event_id: str, index: int, output: NewRecord) -> NewRecord:
-    identifier = cloudevents.derive_event_id(function.name, f"invoke/{event_id}", index).encode()
+def _with_id(function: AnyFunction, cause: str, index: int, output: NewRecord) -> NewRecord:
+    identifier = cloudevents.derive_event_id(function.name, cause, index).encode()
     headers = [(name, identifier if name == "ce_id" else value) for name, value in output.headers]
     return msgspec.structs.replace(output, headers=headers)
 

@@ -30,8 +30,10 @@ from sixfold.gateway_client import Signature
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
+from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import catalog, client
 from sixfold_functions.git.api.pull_requests import save
+from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.review import entries, statuses
 
 PAGE = Page(ROOT / "docs" / "services" / "pull-requests.md")
@@ -137,7 +139,8 @@ def pull(operator: User, team: list[User]) -> Pull:
 
 def post_pipeline_status(pull: Pull, state: str, creator: str = "pipeline:p") -> None:
     about = {"repository": pull.name, "commit": pull.tip, "context": "pipeline/p", "description": "", "url": ""}
-    event = CommitStatusPosted(**about, state=state, creator=creator, at_ms=1)
+    repository_id = GitRepositories(pull.cloud.system.data_dir).get_id(pull.name)
+    event = CommitStatusPosted(**about, repository_id=repository_id, state=state, creator=creator, at_ms=1)
     pull.cloud.loop.call(Publisher(pull.cloud.system.process.require_bus(), source="/tests").publish, event)
 
 
@@ -461,9 +464,9 @@ def test_statuses_and_events_are_bounded(cloud: Cloud, pull: Pull) -> None:
     """The statuses of a commit go together, so that no old success is left alone."""
     store = statuses.Statuses(3)
     for commit, context in ("a1", "b1", "b2", "a1", "c1"):
-        fields = {"repository": "r", "state": "success", "description": "", "url": "", "creator": ""}
+        fields: dict[str, Any] = {"repository": "r", "state": "success", "description": "", "url": "", "creator": ""}
         store.apply(CommitStatusPosted(**fields, commit=commit, context=context, at_ms=1))
-    assert [len(store.get_for_commit("r", commit)) for commit in "abc"] == [1, 0, 1]
+    assert [len(store.get_for_commit(NO_REPOSITORY, commit)) for commit in "abc"] == [1, 0, 1]
     with mock.patch.object(entries, "EVENTS_MAX", 2):
         for status in ("OVERRIDE", "REVOKE"):
             cloud.api.override_pull_request_approval_rules(**pull.revision(), overrideStatus=status)

@@ -26,6 +26,7 @@ from sixfold_events.types.pipeline import (
     PipelineStatusChanged,
     PipelineTriggered,
 )
+from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.pipeline import client, definition, execution, model, requests
 from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.execution import PipelineStateMachine
@@ -40,12 +41,15 @@ def yaml(top: str = "", build: str = MAKE, ship: str = "") -> str:
     return f"version: 1\n{top}\nstages:\n- {{name: build, actions: [{build}]}}\n- {{name: deploy, actions: [{SHIP}], {ship}}}"
 
 
+WEB = PipelineId("web")
+
+
 class PipelineDriver:
     """One pipeline. Executions are named by their number, and runs by the name of their action or rule."""
 
     def __init__(self, text: str) -> None:
         self.declaration = msgspec.json.encode(definition.parse(text.encode(), "web")).decode()
-        self.machine = PipelineStateMachine(Pipeline(name="web"), None, {}, 0)
+        self.machine = PipelineStateMachine(Pipeline(id=WEB, name="web"), None, {}, 0)
         self.ids = (f"id-{index}" for index in itertools.count())
 
     def send(self, request: requests.Request) -> str:
@@ -66,7 +70,7 @@ class PipelineDriver:
         name = next(self.ids)
         origin = Origin(repository="web", commit=commit or name, ref=f"refs/heads/{branch}", message=message)
         fields: dict[str, Any] = {"trigger": "WebhookV2", "declaration": self.declaration, "origin": origin, **more}
-        return self.send(PipelineTriggered(pipeline="web", execution=name, actor="user:ann", **fields))
+        return self.send(PipelineTriggered(pipeline=WEB, execution=name, actor="user:ann", **fields))
 
     def __getitem__(self, number: int) -> Execution:
         return next(instance for instance in self.machine.executions.values() if instance.number == number)
@@ -81,7 +85,7 @@ class PipelineDriver:
 
     def signal(self, signal: str, number: int = 0, stage: str = "", option: str = "") -> str:
         fields = {"execution": self[number].id if number else "", "stage": stage, "option": option}
-        return self.send(PipelineSignalled(pipeline="web", signal=signal, actor="user:ann", **fields))
+        return self.send(PipelineSignalled(pipeline=WEB, signal=signal, actor="user:ann", **fields))
 
     def do(self, script: str) -> None:
         """Runs steps such as `push dev; 1 make Failed; retry 1 build; !StageNotRetryable retry 1 build`."""
@@ -233,7 +237,7 @@ def test_a_chosen_revision_does_not_run_as_the_branch_of_another_source() -> Non
     line = PipelineDriver(PLAIN)
     declared = msgspec.json.decode(line.declaration)
     declared["stages"][0]["actions"].append({**declared["stages"][0]["actions"][0], "name": "other"})
-    line.send(PipelineDefined(pipeline="web", change="create", declaration=msgspec.json.encode(declared).decode()))
+    line.send(PipelineDefined(pipeline=WEB, change="create", declaration=msgspec.json.encode(declared).decode()))
     line.push(declaration="", origin=None, revisions={"source": "c"})
     line.report(1, "other", origin=Origin(repository="tools", commit="d", ref="refs/heads/main"))
     line.report(1, "source", origin=(origin := Origin(repository="web", commit="c")))
@@ -302,7 +306,7 @@ def test_a_start_that_is_rejected_by_hand_is_shown_as_failed_after_a_push(
 
 def test_an_update_cancels_executions_at_their_next_stage_and_a_file_cannot_replace_the_apis_pipeline() -> None:
     line = PipelineDriver(PLAIN)
-    change = {"pipeline": "web", "declaration": line.declaration}
+    change: dict[str, Any] = {"pipeline": WEB, "declaration": line.declaration}
     line.send(PipelineDefined(change="create", **change))
     line.push()
     assert "pipeline.yaml is not used" in line.machine.pipeline.ignored
@@ -362,7 +366,7 @@ def test_no_order_of_requests_puts_two_executions_into_a_stage_or_leaves_one_stu
         if operation == "push" or not executions:
             line.push("main" if pick % 3 else "dev")
         elif operation == "delete" and pick > 40:
-            line.send(PipelineDefined(pipeline="web", change="delete"))
+            line.send(PipelineDefined(pipeline=WEB, change="delete"))
             line.machine.executions.clear()
         elif operation in ("Succeeded", "Failed") and runs:
             instance, run = runs[pick % len(runs)]

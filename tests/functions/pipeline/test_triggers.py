@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import io
 import tarfile
+from typing import Any
 
 import pytest
 from tests.functions.pipeline.local_system import World
@@ -14,6 +15,7 @@ from sixfold.testing import Harness
 from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled
+from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy import catalog as deploy_catalog
 from sixfold_functions.deploy.entries import Alarm
 from sixfold_functions.git.client import GitRepositories
@@ -48,7 +50,7 @@ FILTERS = [
 
 def build_change(description: str, old: str, new: str, options: tuple[str, ...] = ()) -> triggers.Change:
     if "/" in description:
-        fields = {"repository": "web", "ref": f"refs/{description}", "pusher": "operator:bootstrap"}
+        fields: dict[str, Any] = {"repository": "web", "ref": f"refs/{description}", "pusher": "operator:bootstrap"}
         return GitPushed(**fields, old=old, new=new, pushed_at_ms=1, options=list(options))
     change, destination = description.split()
     return PullRequestChanged(
@@ -159,7 +161,9 @@ async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: Wor
     ]
     await world.run("\n".join(["version: 1", "stages:", *stages]))
     while (execution := (await world.executions())[0]).status == "InProgress":
-        approval = ActionReported(pipeline="web", execution=execution.id, run=execution.runs[-1].id, status="Succeeded")
+        approval = ActionReported(
+            pipeline=execution.pipeline_id, execution=execution.id, run=execution.runs[-1].id, status="Succeeded"
+        )
         await client.send(harness.process, approval)
         await harness.until_idle()
     rule_runs = [rule_run for rule_run in execution.runs if rule_run.kind == "BEFORE_ENTRY"]
@@ -183,20 +187,21 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
         await world.run(GATE, note=note)
     retained = [(execution.number, execution.phase.value) for execution in await world.executions()]
     assert retained == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
-    oldest = (await world.executions())[-1].id
-    await client.send(harness.process, PipelineSignalled(pipeline="web", signal="abandon", actor="x", execution=oldest))
+    oldest, web = (await world.executions())[-1].id, (await world.executions())[-1].pipeline_id
+    await client.send(harness.process, PipelineSignalled(pipeline=web, signal="abandon", actor="x", execution=oldest))
     await harness.until_idle()
     assert [execution.number for execution in await world.executions()] == [5, 4]
-    await client.send(harness.process, PipelineDefined(pipeline="web", change="delete"))
+    await client.send(harness.process, PipelineDefined(pipeline=web, change="delete"))
     await harness.until_idle()
-    assert (await world.executions(), list(await harness.table(handlers.advance, "state"))) == ([], ["web"])
+    assert (await world.executions(), list(await harness.table(handlers.advance, "state"))) == ([], [web])
 
 
 async def test_no_name_of_a_pipeline_reaches_the_rows_of_another(harness: Harness, world: World) -> None:
     await world.run(GATE)
     before = await harness.table(handlers.advance, "state")
-    names = [key for key in before if key != "web"]
-    await harness.publish(*(PipelineDefined(pipeline=name, change="delete") for name in (*names, "", "/")))
-    await harness.publish(PipelineSignalled(pipeline="web", signal="abandon", actor="x", execution="../declaration"))
+    web = (await world.executions())[0].pipeline_id
+    names = [key for key in before if key != web]
+    await harness.publish(*(PipelineDefined(pipeline=PipelineId(name), change="delete") for name in (*names, "", "/")))
+    await harness.publish(PipelineSignalled(pipeline=web, signal="abandon", actor="x", execution="../declaration"))
     await harness.until_idle()
     assert await harness.table(handlers.advance, "state") == before

@@ -64,6 +64,11 @@ async def _rename(request: Request) -> Result:
     if new_name != name and await request.authorize_application(new_name):
         message = f"The application name: {new_name} you want to update to already exist"
         raise AwsError("ApplicationAlreadyExistsException", message)
+    arns = {build_arn("application", name): build_arn("application", new_name)}
+    for group in request.list_groups(application):
+        old_arn = build_arn("deploymentgroup", f"{name}/{group.name}")
+        arns[old_arn] = build_arn("deploymentgroup", f"{new_name}/{group.name}")
+    await request.check_rename(arns)
     async with groups.lock(request, request.list_groups(application)):
         await request.commit(catalog.APPLICATIONS.put(application.id, replace(application, name=new_name)))
     return {}

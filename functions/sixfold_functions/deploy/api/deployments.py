@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step
+from sixfold_events.unique_ids import DeploymentGroupId
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, groups, revisions, tags
@@ -67,6 +68,7 @@ async def _create(request: Request) -> Result:
         deployment_id=model.derive_deployment_id(secrets.token_hex()),
         application=names[0],
         group=names[1],
+        group_id=DeploymentGroupId(group.id),
         revision=revisions.format_revision_name(location),
         artifact="",
         creator="user",

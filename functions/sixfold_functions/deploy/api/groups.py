@@ -90,8 +90,11 @@ async def _update(request: Request) -> Result:
     group, new_name = request.require_group(application, name), request.parameters.get("newDeploymentGroupName", name)
     if new_name != name and await request.authorize_group(application, new_name):
         raise _name_taken_error(new_name)
+    new_arn = build_arn("deploymentgroup", f"{application}/{new_name}")
+    if new_name != name:
+        await request.check_rename({build_arn("deploymentgroup", f"{application}/{name}"): new_arn})
     if "serviceRoleArn" in request.parameters:
-        await _check_role(request, build_arn("deploymentgroup", f"{application}/{new_name}"))
+        await _check_role(request, new_arn)
     async with lock(request, [group]):
         # A blue/green deployment may have given the group other instances during the wait.
         current = (await catalog.read(request.process)).groups.get(group.id, group)

@@ -96,15 +96,14 @@ async def _load_revision(request: CodeCommitRequest, *, may_be_old: bool = False
 async def _update_approval(request: CodeCommitRequest) -> Result:
     pull, actor, state = await _load_revision(request), get_actor(request), request.parameters["approvalState"]
     require_open(pull)
-    if actor.arn == pull.author.arn:
+    if actor.session_id == pull.author.session_id:
         raise AwsError(
             "PullRequestCannotBeApprovedByAuthorException",
             "The approval cannot be applied because the user approving the pull request matches the user who created "
             "the pull request. You cannot approve a pull request that you created.",
         )
-    pull.approvers = [approver for approver in pull.approvers if approver.arn != actor.arn] + [actor] * (
-        state == "APPROVE"
-    )
+    others = [approver for approver in pull.approvers if approver.session_id != actor.session_id]
+    pull.approvers = [*others, actor] if state == "APPROVE" else others
     if len(pull.approvers) > APPROVALS_MAX:
         raise AwsError("MaximumNumberOfApprovalsExceededException", f"The limit is {APPROVALS_MAX} approvals")
     metadata = {"revisionId": pull.revision_id, "approvalStatus": state}

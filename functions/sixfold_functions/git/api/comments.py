@@ -69,11 +69,11 @@ def _parse_content(request: CodeCommitRequest) -> str:
 
 
 def _format_comment(request: CodeCommitRequest, comment: Comment) -> Result:
-    reactions, caller = comment.reactions, get_actor(request).arn
+    reactions, caller = comment.reactions, get_actor(request).session_id
     return {
         **msgspec.to_builtins(comment),
-        "callerReactions": [_EMOJIS[code] for code, arn in reactions if arn == caller],
-        "reactionCounts": collections.Counter(_EMOJIS[code] for code, _ in reactions),
+        "callerReactions": [_EMOJIS[code] for code, _, user_id in reactions if user_id == caller],
+        "reactionCounts": collections.Counter(_EMOJIS[reaction.short_code] for reaction in reactions),
     }
 
 
@@ -113,6 +113,7 @@ async def _add(
         created_s=request.now_s,
         modified_s=request.now_s,
         author_arn=get_actor(request).arn,
+        author_id=get_actor(request).session_id,
         client_request_token=request.parameters.get("clientRequestToken"),
         attempt=attempt,
         repository_id=repository.id,
@@ -251,7 +252,7 @@ async def _get(request: CodeCommitRequest) -> Result:
 
 async def _update(request: CodeCommitRequest) -> Result:
     comment = await _find_undeleted(request, "You cannot delete this comment.  ")  # AWS says "delete" here too
-    if comment.author_arn != get_actor(request).arn:
+    if comment.author_id != get_actor(request).session_id:
         raise AwsError(
             "CommentNotCreatedByCallerException", "Only its author can change a comment; reply to it instead"
         )
@@ -271,9 +272,9 @@ def _format_reaction(code: str) -> dict[str, str]:
 
 
 async def _put_reaction(request: CodeCommitRequest) -> Result:
-    comment, caller, value = await _find_undeleted(request), get_actor(request).arn, request.parameters["reactionValue"]
+    comment, caller, value = await _find_undeleted(request), get_actor(request), request.parameters["reactionValue"]
     if value.strip(": ").lower() in ("", "none"):
-        reactions = [reaction for reaction in comment.reactions if reaction.user_arn != caller]
+        reactions = [reaction for reaction in comment.reactions if reaction.user_id != caller.session_id]
     else:
         code = next(
             (
@@ -285,8 +286,9 @@ async def _put_reaction(request: CodeCommitRequest) -> Result:
         )
         if code is None:
             raise AwsError("InvalidReactionValueException", f"Unrecognized Reaction Value: {value[:ECHO_CHARS_MAX]}")
-        new_reaction = Reaction(code, caller)
-        reactions = [*(reaction for reaction in comment.reactions if reaction != new_reaction), new_reaction]
+        key = (code, caller.session_id)
+        others = [reaction for reaction in comment.reactions if (reaction.short_code, reaction.user_id) != key]
+        reactions = [*others, Reaction(code, caller.arn, caller.session_id)]
     if len(reactions) > REACTIONS_MAX:
         raise AwsError("ReactionLimitExceededException", f"A comment can have {REACTIONS_MAX} reactions")
     await _store(request, replace(comment, reactions=tuple(reactions)))
@@ -296,7 +298,7 @@ async def _put_reaction(request: CodeCommitRequest) -> Result:
 async def _get_reactions(request: CodeCommitRequest) -> Result:
     comment, user_arn = await _find_undeleted(request), parse_arn_filter(request, "reactionUserArn")
     users = collections.defaultdict(list)
-    for code, arn in comment.reactions:
+    for code, arn, _ in comment.reactions:
         if user_arn in (None, arn):
             users[code].append(arn)
     reactions = ((code, {"reaction": _format_reaction(code), "reactionUsers": arns}) for code, arns in users.items())

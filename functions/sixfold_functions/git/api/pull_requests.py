@@ -53,10 +53,15 @@ _NOT_SATISFIED = "PullRequestApprovalRulesNotSatisfiedException"
 
 
 def get_actor(request: CodeCommitRequest) -> Actor:
-    """Returns the name and ARN of the user or role that made the request."""
+    """Returns the name, ARN and ids of the user or role that made the request."""
     principal = request.call.principal
     assert principal is not None
-    return Actor(f"{principal.kind}:{principal.name}", iam.format_session_arn(request.session))
+    return Actor(
+        principal=f"{principal.kind}:{principal.name}",
+        arn=iam.format_session_arn(request.session),
+        id=iam.get_principal_id(principal),
+        session_id=iam.get_session_id(request.session),
+    )
 
 
 async def authorize_owner(

@@ -16,6 +16,7 @@ from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
+from sixfold_events.unique_ids import to_pipeline_id
 from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.git import access, catalog, client, reflog, triggers
@@ -28,6 +29,7 @@ from sixfold_functions.git.api.request import (
 )
 from sixfold_functions.git.catalog import RepositorySettings, Trigger
 from sixfold_functions.git.transport import ssh_access
+from sixfold_functions.iam import client as iam
 
 REPOSITORIES_MAX = 5000
 """Maximum number of repositories that the API creates; AWS's quota."""
@@ -179,11 +181,16 @@ async def _rename(request: CodeCommitRequest) -> Result:
         return {}
     _check_new_name(request, name)
     await request.authorize_unprotecting(repository)
+    await request.check_rename(
+        {to_arn(repository.name): to_arn(name) for to_arn in (access.arn, iam.format_pipeline_arn)}
+    )
     await request.record()
+    await iam.bind_pipeline_name(request.process, repository.name, to_pipeline_id(repository.id))
     try:
         await request.repositories.rename(repository.name, name)
     except client.RepositoryExistsError:
         raise _name_exists_error(name) from None
+    await request.change_settings(repository, repository.settings)  # this change makes the pipeline take the new name
     return {}
 
 
@@ -194,6 +201,7 @@ async def _delete(request: CodeCommitRequest) -> Result:
     await request.record()
     if repository is None:  # as at AWS, so that the call can be repeated
         return {}
+    await iam.bind_pipeline_name(request.process, repository.name, to_pipeline_id(repository.id))
     await request.repositories.delete(repository.name)
     await catalog.STORE.write(request.process, *request.catalog.build_deletions(repository.id))
     return {"repositoryId": repository.id}
@@ -335,6 +343,7 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
         branch = next(iter(trigger.branches), request.repositories.read_default_branch(repository.name))
         push = GitPushed(
             repository=repository.name,
+            repository_id=repository.id,
             ref=HEADS + branch.removeprefix(HEADS),
             old="1" * 40,
             new="2" * 40,  # as at AWS, the commit does not exist

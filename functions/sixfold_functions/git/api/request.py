@@ -17,6 +17,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
+from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.aws.operation import ApiContext, ApiRequest, Result
 from sixfold_functions.git import access, catalog, client, object_database, refs
 from sixfold_functions.git.catalog import Catalog, RepositorySettings
@@ -46,7 +47,7 @@ class Repository(NamedTuple):
     """The git repository that an API call works on: its name, id, directory and settings."""
 
     name: str
-    id: str
+    id: RepositoryId
     path: Path
     settings: RepositorySettings
 

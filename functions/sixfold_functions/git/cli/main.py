@@ -289,14 +289,16 @@ def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
 async def rename(
     process: Process, name: NameArgument, new_name: Annotated[str, typer.Argument(help="Its new name.")]
 ) -> Result:
-    """Rename a repository. Its settings, pull requests and LFS objects stay with it.
+    """Rename a repository. Its settings, pull requests, LFS objects and pipeline stay with it.
 
     Example:  sixfold git rename web shop
     """
     if new_name == name:
         raise errors.UsageError(f"the old and the new name are both {name[:120]!r}; expected a different new name")
     await _call_api(process, "UpdateRepositoryName", oldName=name, newName=new_name)
-    template = "Renamed {} to [bold]{}[/bold]; change the remotes, IAM policies and pipelines that name it"
+    template = (
+        "Renamed {} to [bold]{}[/bold]; change the remotes, IAM policies, required checks and pipelines that name it"
+    )
     return Result({"name": new_name, "old_name": name}, styled(template, name, new_name))
 
 
@@ -306,7 +308,7 @@ async def delete(
     name: NameArgument,
     force: Annotated[bool, typer.Option("--force", help="Delete it although it has commits.")] = False,
 ) -> Result:
-    """Delete a repository with its settings and pull requests. This cannot be undone.
+    """Delete a repository with its settings, pull requests and pipeline. This cannot be undone.
 
     Example:  sixfold git delete web --force
     """

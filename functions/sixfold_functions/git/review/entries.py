@@ -10,12 +10,14 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, RepositoryId, SessionId
 from sixfold_functions.catalog import Change, Kind
 from sixfold_functions.git.review import approval_rules
 
 EVENTS_MAX = 1000
 """Maximum number of events that are stored for one pull request. A new one replaces the oldest."""
 
+_NO_SESSION = SessionId("")
 CheckContext = Annotated[str, msgspec.Meta(pattern=r"\A[^\x00-\x1f\x7f]{1,255}\Z")]
 """Name of a check."""
 
@@ -52,7 +54,7 @@ class RuleTemplate(msgspec.Struct, frozen=True, kw_only=True):
 class TemplateAssociation(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """The approval rule templates that apply to a repository."""
 
-    repository_id: str
+    repository_id: RepositoryId
     repository: str
     """Name of the repository when the entry was stored."""
     template_ids: tuple[str, ...]
@@ -80,7 +82,7 @@ class ApprovalRule(msgspec.Struct, frozen=True, kw_only=True):
 class PullRequestEvent(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """One step in the history of a pull request. CodeCommit's `PullRequestEvent`, except for `metadata`."""
 
-    repository_id: str
+    repository_id: RepositoryId
     pull_request_id: str
     number: int
     at_s: float = msgspec.field(name="eventDate")
@@ -96,17 +98,11 @@ class Actor(msgspec.Struct, frozen=True):
     principal: str
     """As in `GitPushed.pusher`, for example `user:ann`; empty if unknown."""
     arn: str = ""
-
-    @property
-    def person(self) -> str:
-        """The name of the person behind this actor, used to count the approvals that a protected branch requires.
-
-        All sessions of a role count as one person, because callers choose session names freely. For the same reason,
-        all federated users count as one person.
-        """
-        kind, _, name = self.principal.partition(":")
-        # Git removes these characters from the end of a name in the reflog.
-        return f"{kind}:{name.partition('/')[0].rstrip('.,')}" if kind in ("user", "role") else kind
+    """The ARN at the time of the action. Responses show it, and approval pools match it."""
+    id: PrincipalId = NO_PRINCIPAL
+    """Counts the approvals that a protected branch requires. All sessions of a role or user have the same id."""
+    session_id: SessionId = _NO_SESSION
+    """Tells approvers and authors apart. Empty for a pusher."""
 
 
 class PullRequestMerge(msgspec.Struct, frozen=True):
@@ -126,7 +122,7 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
     """
 
     id: str
-    repository_id: str
+    repository_id: RepositoryId
     repository: str
     """Name of the repository. A stored entry may still have the name from before a rename."""
     title: str
@@ -285,6 +281,7 @@ class Reaction(NamedTuple):
     short_code: str
     """The emoji, for example `:heart:`."""
     user_arn: str
+    user_id: SessionId
 
 
 class Comment(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -301,7 +298,8 @@ class Comment(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     client_request_token: str | None
     attempt: str
     """As in `PullRequest`."""
-    repository_id: str
+    author_id: SessionId
+    repository_id: RepositoryId
     repository: str
     """Name of the repository when the comment was posted."""
     position: int

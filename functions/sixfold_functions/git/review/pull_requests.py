@@ -40,16 +40,7 @@ def get_current_name(repositories: client.GitRepositories, entry: PullRequest | 
 
     Returns an empty string if the repository was deleted.
     """
-
-    def has_matching_id(name: str) -> bool:
-        try:
-            return repositories.get_id(name) == entry.repository_id
-        except client.GitError:
-            return False
-
-    if has_matching_id(entry.repository):
-        return entry.repository
-    return next(filter(has_matching_id, repositories.names()), "")
+    return repositories.find_name(entry.repository_id, entry.repository)
 
 
 def iter_for_repository(catalog: Catalog, repository_id: str) -> Iterator[PullRequest]:
@@ -143,7 +134,7 @@ def find_last_pusher(repositories: client.GitRepositories, repository: str, ref:
                 tail = file.read().partition(b"\n")[2] if start else file.read()
                 for line in reversed(reflog.parse_log(tail)):
                     if line.new == commit:
-                        return Actor(line.pusher, _to_arn(line.pusher))
+                        return Actor(line.pusher, _to_arn(line.pusher), line.pusher_id)
     except OSError:
         pass
     return Actor("")
@@ -195,7 +186,7 @@ async def evaluate_requirements(process: Process, catalog: Catalog, pull: PullRe
     """Returns the conditions for the merge of a pull request, with the current statuses of its source commit."""
     branch_protection = protection.find_for_ref(catalog, pull.repository_id, pull.destination_ref)
     return _build_requirements(
-        pull, branch_protection, await statuses.read(process, pull.repository, pull.source_commit)
+        pull, branch_protection, await statuses.read(process, pull.repository_id, pull.source_commit)
     )
 
 
@@ -209,7 +200,7 @@ def _build_requirements(
         for name, is_met in pull.evaluate_rules().items()
     ]
     if branch_protection and branch_protection.approvals:
-        count = len({approver.person for approver in pull.approvers} - {pull.author.person, pull.pusher.person})
+        count = len({approver.id for approver in pull.approvers} - {pull.author.id, pull.pusher.id})
         detail = f"{count} of {branch_protection.approvals}, without the author and the last pusher"
         requirements.append(
             Requirement("approvals", "approvals", _to_state(count >= branch_protection.approvals), detail)

@@ -116,11 +116,12 @@ async def _post_status(call: _ReviewCall) -> Response:
         not OID.fullmatch(commit) or await call.resolve_commit() != commit
     ):  # a branch may have moved since the check ran
         raise Problem(422, f"expected the 40 digits of the commit that was checked, found {commit[:60]!r}")
-    contexts = {new_status.context, *await statuses.read(call.process, call.name, commit)}
+    contexts = {new_status.context, *await statuses.read(call.process, call.repositories.get_id(call.name), commit)}
     if sum(not context.startswith(statuses.PIPELINE_CONTEXT) for context in contexts) > statuses.CONTEXTS_MAX:
         raise Problem(422, f"this commit has {statuses.CONTEXTS_MAX} contexts, which is the limit; use one of them")
     event = CommitStatusPosted(
         repository=call.name,
+        repository_id=call.repositories.get_id(call.name),
         commit=commit,
         context=new_status.context,
         state=new_status.state,
@@ -137,7 +138,7 @@ async def _post_status(call: _ReviewCall) -> Response:
 async def _read_newest_statuses(call: _ReviewCall) -> tuple[str, list[CommitStatusPosted]]:
     await call.authorize(access.PULL)
     commit = await call.resolve_commit()
-    commit_statuses = await statuses.read(call.process, call.name, commit)
+    commit_statuses = await statuses.read(call.process, call.repositories.get_id(call.name), commit)
     return commit, sorted(commit_statuses.values(), key=lambda status: -status.at_ms)
 
 

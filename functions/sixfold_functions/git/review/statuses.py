@@ -13,6 +13,7 @@ from sixfold.bus import TopicSpec
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types.git import CommitStatusPosted
+from sixfold_events.unique_ids import RepositoryId
 
 # One partition, so that all readers see the statuses in the same order.
 TOPIC = TopicSpec(name="git.statuses", partitions=1, retention_ms=90 * 24 * 3600 * 1000, retention_bytes=32 << 20)
@@ -28,7 +29,7 @@ class Statuses:
     """The newest status of each check, by repository and commit. A check's name is called its context."""
 
     def __init__(self, statuses_max: int = STATUSES_MAX) -> None:
-        self._commits: dict[tuple[str, str], dict[str, CommitStatusPosted]] = {}
+        self._commits: dict[tuple[RepositoryId, str], dict[str, CommitStatusPosted]] = {}
         self._free_slots = statuses_max
 
     def apply(self, event: Event) -> None:
@@ -37,21 +38,21 @@ class Statuses:
             return
         if event.context.startswith(PIPELINE_CONTEXT) and not event.creator.startswith("pipeline:"):
             return
-        contexts = self._commits.pop((event.repository, event.commit), {})
+        contexts = self._commits.pop((event.repository_id, event.commit), {})
         self._free_slots -= event.context not in contexts
-        self._commits[event.repository, event.commit] = {**contexts, event.context: event}
+        self._commits[event.repository_id, event.commit] = {**contexts, event.context: event}
         while self._free_slots < 0:
             self._free_slots += len(self._commits.pop(next(iter(self._commits))))
 
-    def get_for_commit(self, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
+    def get_for_commit(self, repository_id: RepositoryId, commit: str) -> Mapping[str, CommitStatusPosted]:
         """Returns the statuses of a commit, by the name of their check."""
-        return self._commits.get((repository, commit), {})
+        return self._commits.get((repository_id, commit), {})
 
 
-async def read(process: Process, repository: str, commit: str) -> Mapping[str, CommitStatusPosted]:
+async def read(process: Process, repository_id: RepositoryId, commit: str) -> Mapping[str, CommitStatusPosted]:
     """Returns the current statuses of a commit, by the name of their check. Raises BusError."""
     statuses = await process.view(TOPIC.name, Statuses)
-    return statuses.get_for_commit(repository, commit)
+    return statuses.get_for_commit(repository_id, commit)
 
 
 def combine_states(statuses: Iterable[CommitStatusPosted]) -> str:

@@ -14,19 +14,22 @@ from sixfold_functions.git.review.entries import PULL_REQUESTS, PullRequest
 async def follow_push(process: Process, push: GitPushed) -> None:
     """Updates the open pull requests whose source or destination is the pushed branch."""
     repositories = client.GitRepositories(process.data_dir)
+    name = repositories.find_name(push.repository_id, push.repository)
+    if not name:
+        return
 
     async def follow_pull(git_catalog: catalog.Catalog, number: str) -> PullRequest | None:
         """Updates a pull request from its branches. Returns the pull request if this caused a new event, else None."""
         if (entry := git_catalog[PULL_REQUESTS].get(number)) is None:
             return None
-        pull = entry.copy(push.repository)
+        pull = entry.copy(name)
         await pull_requests.follow(repositories, pull, round(process.clock.now(), 3))
         return pull if pull.new_events else None
 
     git_catalog = await catalog.STORE.read(process)
     pull_ids = [
         entry.id
-        for entry in pull_requests.iter_for_repository(git_catalog, repositories.get_id(push.repository))
+        for entry in pull_requests.iter_for_repository(git_catalog, repositories.get_id(name))
         if entry.is_open and push.ref in (entry.source_ref, entry.destination_ref)
     ]
     for number in pull_ids:
@@ -54,6 +57,7 @@ def derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
     return [
         PullRequestChanged(
             repository=pull.repository,
+            repository_id=pull.repository_id,
             pull_request_id=pull.id,
             change=change,
             source_ref=pull.source_ref,

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from sixfold import errors, platform
 from sixfold.capability import Problem
+from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage.errors import GitCommandError, TooLargeError
@@ -73,16 +74,18 @@ def build_serving_environment(
     settings: GitSettings,
     *,
     pusher: str = "",
+    pusher_id: PrincipalId = NO_PRINCIPAL,
     options: Sequence[str] = (),
     protocol: str = "",
     may_force: bool = True,
 ) -> dict[str, str]:
     """Returns the environment for `upload-pack`, `receive-pack` and `repack` in `repository`.
 
-    `pusher` and the push `options` are written to the reflog. `protocol` is the client's `Git-Protocol` header; an
-    invalid one is ignored. If `may_force` is false, git rejects pushes that are not a fast-forward.
+    `pusher`, its id and the push `options` are written to the reflog. `protocol` is the client's `Git-Protocol` header;
+    an invalid one is ignored. If `may_force` is false, git rejects pushes that are not a fast-forward.
     """
-    variables = {"GIT_COMMITTER_NAME": pusher or "sixfold", "GIT_COMMITTER_EMAIL": reflog.encode_options(options)}
+    address = reflog.encode_address(options, pusher_id)
+    variables = {"GIT_COMMITTER_NAME": pusher or "sixfold", "GIT_COMMITTER_EMAIL": address}
     variables["GIT_NO_REPLACE_OBJECTS"] = "1"  # a pushed replace ref must not change what counts as a fast-forward
     if protocol and _PROTOCOL.fullmatch(protocol):
         variables["GIT_PROTOCOL"] = protocol

@@ -25,12 +25,14 @@ from dulwich.repo import Repo
 from sixfold import errors, platform
 from sixfold.files import content_store, private_files, system_file
 from sixfold.tls import settings as tls_settings
+from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings, parse_ssh_address
 from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
+    GitError,
     RepositoryBusyError,
     RepositoryExistsError,
     RepositoryNameError,
@@ -125,17 +127,38 @@ class GitRepositories:
             f"repository '{name}' already exists in {self.directory}; push to it, or choose another name"
         )
 
-    def get_id(self, name: str) -> str:
+    def get_id(self, name: str) -> RepositoryId:
         """Returns the UUID of a repository. A rename keeps it; a new repository with the same name has another one."""
         file = self.path(name) / "sixfold" / "id"
         try:
-            return file.read_text()
+            return RepositoryId(file.read_text())
         except FileNotFoundError:  # a user has copied a bare repository into the data directory
             try:
                 _assign_id(file.parent.parent)
-                return file.read_text()
+                return RepositoryId(file.read_text())
             except FileNotFoundError:
                 raise _not_found_error(name) from None
+
+    def find_name(self, repository_id: RepositoryId, last_name: str) -> str:
+        """Returns the current name of a repository; empty if it was deleted. `last_name` is tried first.
+
+        If the id is empty, as in events of earlier versions, the result is `last_name`.
+        """
+        if not repository_id or self._has_id(last_name, repository_id):
+            return last_name
+        names: list[str] = []
+        while names != (current_names := self.names()):  # a rename during the search changes the list
+            names = current_names
+            for name in names:
+                if self._has_id(name, repository_id):
+                    return name
+        return ""
+
+    def _has_id(self, name: str, repository_id: RepositoryId) -> bool:
+        try:
+            return self.get_id(name) == repository_id
+        except GitError:
+            return False
 
     @contextlib.asynccontextmanager
     async def lock_for_writing(self, name: str, *, exclusive: bool = False) -> AsyncIterator[Path]:

@@ -32,6 +32,7 @@ from sixfold_functions.git.storage.command import GitProcess
 from sixfold_functions.git.storage.errors import RepositoryBusyError, RepositoryNameError, RepositoryNotFoundError
 from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name
 from sixfold_functions.git.transport import pkt_line
+from sixfold_functions.iam import client as iam
 
 Program = Literal["git-upload-pack", "git-receive-pack"]
 PROGRAMS: Mapping[str, Program] = {"git-upload-pack": "git-upload-pack", "git-receive-pack": "git-receive-pack"}
@@ -348,7 +349,12 @@ class GitService:
             await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)
         packing.remove_stale_ref_locks(path, refs)
         environment = command.build_serving_environment(
-            path, self.settings, pusher=pusher, options=commands.options, may_force=may_force
+            path,
+            self.settings,
+            pusher=pusher,
+            pusher_id=iam.get_principal_id(principal),
+            options=commands.options,
+            may_force=may_force,
         )
         report = pkt_line.ReportBuffer(self.settings.commands_bytes_max)
         report.side_band = commands.side_band

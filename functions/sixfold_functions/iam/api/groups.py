@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from sixfold_events.types.iam import GroupChanged
-from sixfold_functions.iam import directory
+from sixfold_functions.iam import directory, renames
 from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import format_group_arn
@@ -69,6 +69,8 @@ def update(request: OperationRequest) -> OperationResult:
         raise operation.already_exists_error(f"Group with name {name}")
     new = replace(old, entry=f"group/{name}", name=name, path=request.get("NewPath", old.path))
     operation.validate_policy(directory.parse_group, new)
+    rename = renames.Rename({format_group_arn(old.name, old.path): format_group_arn(new.name, new.path)})
+    renames.check_rename(request.directory, request.session, rename, "AccessDenied")
     return OperationResult(changes=[new] if name == old.name else [new, _mark_deleted(old)])
 
 

@@ -13,7 +13,7 @@ from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, format_role_arn
-from sixfold_functions.policy import document
+from sixfold_functions.policy import document, trust_policy
 from sixfold_functions.policy.document import MalformedPolicyError
 
 ROLES_MAX = 5000
@@ -64,9 +64,11 @@ def create(request: OperationRequest) -> OperationResult:
 def _with_trusted_ids(request: OperationRequest, event: RoleDefined) -> RoleDefined:
     """Returns a copy of `event` that stores the unique id of each user and role in its trust policy.
 
-    Raises AwsError (MalformedPolicyDocument).
+    A pipeline's name stays bound to its id while the policy has that name. Raises AwsError (MalformedPolicyDocument).
     """
     trust = directory.parse_role(operation.validate_policy(directory.parse_role, event)).trust
+    names = trust_policy.list_pipeline_names(trust)
+    event = replace(event, pipeline_ids={name: owner for name, owner in event.pipeline_ids.items() if name in names})
     try:
         return replace(event, trusted_ids=document.resolve_principal_ids(trust, request.directory.find_principal_id))
     except MalformedPolicyError as error:

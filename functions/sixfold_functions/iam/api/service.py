@@ -14,13 +14,11 @@ from typing import Any
 from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
-from sixfold.files.lock import FileLock
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.supervisor import control
-from sixfold_functions.iam import authorization
+from sixfold_functions.iam import authorization, renames
 from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, ssh_keys, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.api_call import CallRecorder, get_caller_session
@@ -57,7 +55,7 @@ class IamService:
         self._entropy = entropy
         self._recorder = CallRecorder(process, "/identity/iam")
         self._publisher = Publisher(process.require_bus(), source="/identity/iam", clock=process.clock)
-        self._change_lock = FileLock(process.data_dir / control.DIRECTORY / "identity.iam.lock")
+        self._change_lock = renames.create_change_lock(process)
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import AccessKeyChanged, UserChanged
-from sixfold_functions.iam import directory
+from sixfold_functions.iam import directory, renames
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, format_user_arn
@@ -94,6 +94,9 @@ def update(request: OperationRequest) -> OperationResult:
         raise operation.already_exists_error(f"User with name {name}")
     new = replace(old, entry=f"user/{name}", name=name, path=request.get("NewPath", old.path))
     operation.validate_policy(directory.parse_user, new)
+    renamed = User(new, ())
+    rename = renames.Rename({format_user_arn(old.name, old.path): renamed.arn}, renamed)
+    renames.check_rename(request.directory, request.session, rename, "AccessDenied")
     if name == old.name:
         return OperationResult(changes=[new])
     keys = [replace(key, user=name) for key in request.directory.get_access_keys(old.name)]

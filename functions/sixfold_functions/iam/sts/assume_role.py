@@ -369,10 +369,11 @@ def is_permitted(role: Role, caller: AssumeRoleCaller, action: str, context: Map
     if identity_verdict.denied:
         return False
     full_context = {**context, **caller.context}
-    trusted_ids, own_id = role.event.trusted_ids, caller.session.principal_id if caller.session else ""
-    principals = tuple(
-        principal for principal in caller.principals if trusted_ids.get(principal.name, own_id) == own_id
-    )
+    principals = caller.principals
+    if caller.session is not None:
+        arns = [principal.name for principal in principals]
+        trusted_arns = document.select_caller_arns(arns, caller.session.principal_id, role.event.trusted_ids)
+        principals = tuple(Principal("AWS", arn) for arn in trusted_arns)
     direct = document.evaluate([role.trust], document.Request(action, role.arn, full_context, principals))
     if direct.denied or caller.session is None:
         return direct.allowed

@@ -31,6 +31,7 @@ from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import secret_files
 from sixfold_functions.pipeline.build import artifacts
 from sixfold_functions.pipeline.model import IN_PROGRESS, Execution, Run
+from sixfold_functions.pipeline.names import with_current_name
 
 BUCKET = "sixfold-artifacts"
 ARTIFACT_BYTES_MAX = 1 << 30
@@ -155,6 +156,7 @@ class _ArtifactStore:
     async def _get(self, name: str, artifact: Artifact | None) -> Response:
         if artifact is None or not (artifact.digest or artifact.repository):
             raise AwsError("NoSuchKey", f"The action that declares {name} did not upload it", status=404)
+        artifact = with_current_name(self._process, artifact)
         if artifact not in self._archives:
             try:
                 digest = (await artifacts.as_archive(self._process, artifact, "zip")).digest

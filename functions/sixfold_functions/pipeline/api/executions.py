@@ -17,7 +17,6 @@ from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, triggers
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
-from sixfold_functions.pipeline.catalog import PIPELINES
 from sixfold_functions.pipeline.model import Action, Declaration, Stage
 
 _COMMIT = re.compile(r"[0-9a-f]{7,64}")
@@ -29,7 +28,7 @@ def _derive_execution_id(request: CodePipelineRequest, pipeline: str, *parts: st
 
     A pipeline that is deleted and created again gets different ids.
     """
-    return model.derive_id(pipeline, request.catalog[PIPELINES][pipeline].created_s, *parts)
+    return model.derive_id(request.catalog.get_id(pipeline), request.catalog.pipelines[pipeline].created_s, *parts)
 
 
 def _check_revisions(pipeline: Declaration, revisions: Mapping[str, str]) -> None:
@@ -99,7 +98,9 @@ async def _put_revision(request: CodePipelineRequest) -> Result:
     )
     name = _require_action(request, pipeline.stages).name
     execution = _derive_execution_id(request, pipeline.name, name, revision["revisionId"], revision["revisionChangeId"])
-    is_new = (await client.read_history(request.process)).find_execution(pipeline.name, execution) is None
+    is_new = (await client.read_history(request.process)).find_execution(
+        request.catalog.get_id(pipeline.name), execution
+    ) is None
     if parameters["stageName"] != pipeline.stages[0].name:  # the permission is for this stage
         raise AwsError("ValidationException", f"{name} is not a source action; name one of the first stage")
     revisions = {name: revision["revisionId"]}
@@ -116,9 +117,10 @@ async def _put_approval(request: CodePipelineRequest) -> Result:
     parameters, result = request.parameters, request.parameters["result"]
     stage, name, token = parameters["stageName"], parameters["actionName"], parameters["token"]
     pipeline = await request.require_pipeline(parameters["pipelineName"], stage, name)
+    pipeline_id = request.catalog.get_id(pipeline.name)
     matches = (await client.read_history(request.process)).search(token)
     execution = next(
-        (execution for execution in matches if execution.pipeline == pipeline.name and execution.run(token)), None
+        (execution for execution in matches if execution.pipeline_id == pipeline_id and execution.run(token)), None
     )
     # An execution keeps the declaration that it started with.
     if _require_action(request, (execution.declaration if execution else pipeline).stages).provider != "Manual":
@@ -133,7 +135,7 @@ async def _put_approval(request: CodePipelineRequest) -> Result:
         )
     is_approved = result["status"] == "Approved"
     report = ActionReported(
-        pipeline=pipeline.name,
+        pipeline=pipeline_id,
         execution=execution.id,
         run=token,
         status=model.SUCCEEDED if is_approved else model.FAILED,
@@ -151,7 +153,7 @@ async def _send_signal(request: CodePipelineRequest, signal: str, execution: str
     pipeline = await request.require_pipeline(parameters["pipelineName"], *([stage] if stage else []))
     await request.send(
         PipelineSignalled(
-            pipeline=pipeline.name,
+            pipeline=request.catalog.get_id(pipeline.name),
             signal=signal,
             actor=request.actor,
             execution=execution,

@@ -41,7 +41,7 @@ async def invoke(process: Process, work: Work, job: str) -> None:
     name = match[1]
     arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
     await permission.require(process, work, "lambda:InvokeFunction", arn)
-    execution = (await client.read_history(process)).find_execution(work.pipeline, work.execution)
+    execution = (await client.read_history(process)).find_execution(work.pipeline_id, work.execution)
     run = execution.run(work.run) if execution else None
     if execution is None or run is None:  # the state may be published after the request
         raise errors.TemporaryError(f"the state of execution {work.execution} does not have this run")

@@ -46,7 +46,7 @@ async def build_job_data(process: Process, execution: Execution, run: Run, regio
     """
     assert run.job is not None, f"run {run.id} has no job"
     action = execution.get_action(run)
-    type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline)
+    type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline_id)
     configuration = dict(run.configuration)
     for key in [key for key, value in configuration.items() if value == secret_files.MASK]:
         configuration[key] = stored.get(
@@ -143,7 +143,7 @@ async def _admit(process: Process, execution: Execution, run: Run, type_key: str
         arn = catalog.to_arn(f"actiontype:{type_key}")
         await permission.require(process, work.build_work(execution, run), USE_ACTION_TYPE, arn)
     except (permission.DeniedError, work.UnresolvedError) as error:
-        names: dict[str, Any] = {"pipeline": execution.pipeline, "execution": execution.id, "run": run.id}
+        names: dict[str, Any] = {"pipeline": execution.pipeline_id, "execution": execution.id, "run": run.id}
         report = ActionReported(status=model.FAILED, summary=str(error), error_code="PermissionError", **names)
         await client.send(process, report)
         return False
@@ -165,7 +165,7 @@ async def _require_job(request: CodePipelineRequest, quote: str = "") -> tuple[E
 
 async def _report(request: CodePipelineRequest, execution: Execution, run: Run, status: str, **fields: Any) -> None:
     names = {
-        "pipeline": execution.pipeline,
+        "pipeline": execution.pipeline_id,
         "execution": execution.id,
         "run": run.id,
         "job": request.parameters["jobId"],

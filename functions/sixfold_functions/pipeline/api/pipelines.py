@@ -10,13 +10,14 @@ from collections.abc import Mapping
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
+from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Change
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import declaration, secret_files, tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
-from sixfold_functions.pipeline.catalog import PIPELINES, TAGS, VERSIONS, Document, PipelineVersion
+from sixfold_functions.pipeline.catalog import TAGS, VERSIONS, Document, PipelineVersion
 
 PIPELINES_MAX = 1000
 VERSIONS_MAX = 10
@@ -73,8 +74,8 @@ async def _define(request: CodePipelineRequest, change: str, pipeline: Document,
         (await client.read_history(request.process)).pipeline(name).active
     )  # its jobs may need old secrets
     await secret_files.write(request.process, name, {**stored, **secrets} if is_running else secrets)
-    await request.send(PipelineDefined(pipeline=name, change=change, declaration=json.dumps(pipeline)))
-    return dict(request.catalog[PIPELINES][name].declaration)
+    await request.send(PipelineDefined(pipeline=PipelineId(name), change=change, declaration=json.dumps(pipeline)))
+    return dict(request.catalog.pipelines[name].declaration)
 
 
 def _plan_version_deletions(request: CodePipelineRequest, name: str) -> list[Change]:
@@ -94,7 +95,7 @@ async def _create(request: CodePipelineRequest) -> Result:
         request, "create", pipeline, tags_change, *_plan_version_deletions(request, name)
     )
     first_trigger = PipelineTriggered(
-        pipeline=name,
+        pipeline=PipelineId(name),
         execution=str(uuid.uuid4()),
         trigger="CreatePipeline",
         actor=request.actor,
@@ -107,7 +108,7 @@ async def _create(request: CodePipelineRequest) -> Result:
 async def _update(request: CodePipelineRequest) -> Result:
     name = request.audit_details["name"] = request.parameters["pipeline"]["name"]
     version = (await request.require_pipeline(name)).version
-    entry = request.catalog[PIPELINES][name]
+    entry = request.catalog.pipelines[name]
     if entry.in_file:
         raise AwsError("InvalidStructureException", f"Pipeline '{name}' comes from pipeline.yaml; push a change of it")
     retained_version = VERSIONS.put(f"{name}/{version}", PipelineVersion(entry.declaration))
@@ -118,8 +119,11 @@ async def _update(request: CodePipelineRequest) -> Result:
 async def _delete(request: CodePipelineRequest) -> Result:
     name = request.parameters["name"]
     await request.authorize_resource(name)
-    if name in request.catalog.declarations:
-        await request.send(PipelineDefined(pipeline=name, change="delete"))
+    if request.catalog.is_from_api(name):  # a repository with this name must not get its roles without iam:PassRole
+        await request.record()
+        await iam.bind_pipeline_name(request.process, name, PipelineId(name), overwrite=True)
+    if pipeline_id := request.catalog.get_id(name):
+        await request.send(PipelineDefined(pipeline=pipeline_id, change="delete"))
     await request.commit(TAGS.delete(name), *_plan_version_deletions(request, name))
     await secret_files.write(request.process, name, {})
     return {}
@@ -128,7 +132,7 @@ async def _delete(request: CodePipelineRequest) -> Result:
 async def _get(request: CodePipelineRequest) -> Result:
     name = request.parameters["name"]
     current = (await request.require_pipeline(name)).version
-    entry, version = request.catalog[PIPELINES][name], request.parameters.get("version", current)
+    entry, version = request.catalog.pipelines[name], request.parameters.get("version", current)
     version_entry = entry if version == current else request.catalog[VERSIONS].get(f"{name}/{version}")
     if version_entry is None:
         raise AwsError(
@@ -151,7 +155,7 @@ async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
     summaries = (
         (name, {**entry.declaration, "created": entry.created_s, "updated": entry.updated_s})
-        for name, entry in request.catalog[PIPELINES].items()
+        for name, entry in request.catalog.pipelines.items()
     )
     return request.build_page("pipelines", summaries, size=request.parameters.get("maxResults", PIPELINES_MAX))
 

@@ -13,7 +13,7 @@ from sixfold_functions.deploy import client as deploy
 from sixfold_functions.pipeline import client, model, work
 from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
-from sixfold_functions.pipeline.catalog import PIPELINES, Document
+from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Phase, Run, Stage
 
 PAGE_SIZE = 100
@@ -34,7 +34,7 @@ def _paginate(request: CodePipelineRequest, member: str, items: Iterable[tuple[s
 
 
 def _require_execution(history: client.History, pipeline: str, execution_id: str) -> Execution:
-    execution = history.find_execution(pipeline, execution_id)
+    execution = history.find_execution(history.pipeline(pipeline).id, execution_id)
     if execution is None:
         raise AwsError(
             "PipelineExecutionNotFoundException",
@@ -48,11 +48,11 @@ def _require_execution(history: client.History, pipeline: str, execution_id: str
 
 async def _get_state(request: CodePipelineRequest) -> Result:
     declaration = await request.require_pipeline(request.parameters["name"])
-    name, entry = declaration.name, request.catalog[PIPELINES][declaration.name]
+    name, entry = declaration.name, request.catalog.pipelines[declaration.name]
     history = await client.read_history(request.process)
     pipeline = history.pipeline(name)
     executions = {
-        execution_id: history.find_execution(name, execution_id)
+        execution_id: history.find_execution(pipeline.id, execution_id)
         for execution_id in (*pipeline.active, *pipeline.latest.values())
     }
     waiting = [execution for execution in executions.values() if execution and execution.phase is Phase.WAITING]

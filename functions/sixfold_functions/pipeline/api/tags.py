@@ -46,7 +46,8 @@ async def plan_for_creation(
 def _plan_change(request: CodePipelineRequest, resource: str, label: str, existing_tags: Mapping[str, str]) -> Change:
     added = _RULES.parse((tag["key"], tag["value"]) for tag in request.parameters.get("tags", ()))
     tags = _RULES.merge(existing_tags, added, resource=label)
-    return catalog.TAGS.put(resource, catalog.ResourceTags(tags)) if tags else catalog.TAGS.delete(resource)
+    key = request.catalog.get_tags_key(resource)
+    return catalog.TAGS.put(key, catalog.ResourceTags(tags)) if tags else catalog.TAGS.delete(key)
 
 
 async def _require_resource(request: CodePipelineRequest) -> str:
@@ -61,7 +62,8 @@ async def _require_resource(request: CodePipelineRequest) -> str:
         example = catalog.to_arn("NAME")
         raise AwsError("InvalidArnException", f"Expected a pipeline, action type or webhook, such as {example}")
     await request.authorize_resource(resource)
-    if key not in request.catalog[_KINDS[kind]]:
+    stored_key = key if kind else request.catalog.get_id(key)
+    if stored_key not in request.catalog[_KINDS[kind]]:
         text = "There is no {kind} {name} in account {account}." if kind else NO_PIPELINE
         raise AwsError("ResourceNotFoundException", text.format(kind=kind, name=key[:200], account=account.ACCOUNT))
     return str(resource)

@@ -96,7 +96,10 @@ async def _put(request: CodePipelineRequest) -> Result:
         await secret_files.write(request.process, resource, {_SECRET: secret} if secret else {})
     if secret:
         definition = msgspec.structs.replace(definition, authentication_configuration={_SECRET: secret_files.MASK})
-    entry = Webhook(id=previous.id if previous else secrets.token_hex(16), definition=definition)
+    pipeline_id = request.catalog.get_id(definition.target_pipeline)
+    entry = Webhook(
+        id=previous.id if previous else secrets.token_hex(16), definition=definition, pipeline_id=pipeline_id
+    )
     await request.commit(tags_change, WEBHOOKS.put(name, entry))
     return {"webhook": _format_webhook(request, entry, await client.read_history(request.process))}
 
@@ -179,7 +182,10 @@ async def _receive(process: Process, request: requests.Request) -> Response:
     except (ValueError, RecursionError):
         raise Problem(400, "expected a body in JSON; set the webhook's content type to application/json") from None
     name, target = definition.target_pipeline, definition.target_action
-    stages = pipeline_catalog.declarations[name].stages[:1] if name in pipeline_catalog.declarations else []
+    if entry.pipeline_id in pipeline_catalog[PIPELINES]:
+        name = pipeline_catalog[PIPELINES][entry.pipeline_id].declaration["name"]
+    is_target = name in pipeline_catalog.declarations and entry.pipeline_id in ("", pipeline_catalog.get_id(name))
+    stages = pipeline_catalog.declarations[name].stages[:1] if is_target else []
     action = next((action for stage in stages for action in stage.actions if action.name == target), None)
     if action is None:
         raise Problem(
@@ -189,7 +195,9 @@ async def _receive(process: Process, request: requests.Request) -> Response:
         if not _matches(rule, payload, action.configuration):
             return JSONResponse({"ignored": f"the filter for {rule.json_path} does not match"})
     # A pipeline that is created again must not get the ids, and so the stored build results, of the deleted one.
-    execution = model.derive_id(entry.id, name, pipeline_catalog[PIPELINES][name].created_s, delivery)
+    execution = model.derive_id(
+        entry.id, pipeline_catalog.get_id(name), pipeline_catalog.pipelines[name].created_s, delivery
+    )
     actor = f"webhook:{definition.name}"
     try:
         trigger = await triggers.start(

@@ -72,7 +72,7 @@ class BuildError(errors.SixfoldError):
 
 def build_report(work: Work, status: str, **fields: Any) -> ActionReported:
     """Creates the event that reports the `status` of the build `work` to its pipeline."""
-    return ActionReported(pipeline=work.pipeline, execution=work.execution, run=work.run, status=status, **fields)
+    return ActionReported(pipeline=work.pipeline_id, execution=work.execution, run=work.run, status=status, **fields)
 
 
 async def race(*coroutines: Coroutine[Any, Any, T]) -> T:

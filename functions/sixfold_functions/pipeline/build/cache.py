@@ -50,7 +50,15 @@ class Cache:
             own_scope = f"pull request {origin.pull_request}"
         elif work.concurrency_group not in ("", own_scope):  # another source has started the execution
             own_scope = f"{own_scope} for {work.concurrency_group}"
-        action = (work.pipeline, str(work.in_file), repository, work.stage, work.action.name, image)
+        action = (
+            work.pipeline_id,
+            str(work.incarnation),
+            str(work.in_file),
+            repository,
+            work.stage,
+            work.action.name,
+            image,
+        )
         self._entries = {
             scope: directories.get_cache_directory(process.data_dir) / _compute_digest(*action, scope)
             for scope in (own_scope, default or own_scope)

@@ -88,11 +88,11 @@ def _require_execution(
 
 
 def _build_view(process: Process, history: History, execution: Execution) -> view.ExecutionView:
-    return view.build_view(process, history.pipeline(execution.pipeline), execution)
+    return view.build_view(process, history.get_by_id(execution.pipeline_id), execution)
 
 
 async def _reload(process: Process, execution: Execution) -> Execution:
-    latest = (await client.read_history(process)).find_execution(execution.pipeline, execution.id)
+    latest = (await client.read_history(process)).find_execution(execution.pipeline_id, execution.id)
     if latest is None:
         raise errors.UsageError(f"the pipeline {execution.pipeline} was deleted")
     return latest
@@ -264,7 +264,7 @@ async def _print_log(
 ) -> None:
     async def has_ended() -> bool:
         latest = (await client.read_history(process, age_s_max=POLL_INTERVAL_S)).find_execution(
-            execution.pipeline, execution.id
+            execution.pipeline_id, execution.id
         )
         return ((latest and latest.run(run.id)) or run).status != model.IN_PROGRESS or latest is None
 

@@ -18,6 +18,7 @@ from sixfold import credentials
 from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold.process import Process
+from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.catalog import CONNECTIONS, Connection, Provider
@@ -110,7 +111,13 @@ async def connect(
     )
     name, repositories = name or remote.partition("/")[2], git.open_repositories(process)
     requested = Connection(
-        repository=name, repository_id="", provider=provider, remote=remote, url=url, api_url=api_url, forks=forks
+        repository=name,
+        repository_id=NO_REPOSITORY,
+        provider=provider,
+        remote=remote,
+        url=url,
+        api_url=api_url,
+        forks=forks,
     )
     default_branch = await to_remote(requested, token).read_default_branch()  # fails before anything is created
     async with catalog.lock(process) as pipeline_catalog:

@@ -76,6 +76,7 @@ async def update_pull_request(changed: RemoteChanged, link: Connection, local_mi
         await local_mirror.pin_commit(f"remote-pulls/{reported.number}", commit)
         event = PullRequestChanged(
             repository=link.repository,
+            repository_id=link.repository_id,
             pull_request_id=str(reported.number),
             change=change,
             source_ref=reported.source_ref,

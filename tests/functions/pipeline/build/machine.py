@@ -65,6 +65,7 @@ class Machine(Checkout):
         }
         work = {
             "pipeline": "web",
+            "pipeline_id": work_fields.get("pipeline", "web"),
             "execution": "1",
             "number": 7,
             "stage": "build",

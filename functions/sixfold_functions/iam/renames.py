@@ -1,0 +1,128 @@
+"""Keeps policies effective when a name changes or becomes free.
+
+Policies refer to resources by name. Two rules keep that safe:
+
+- A rename is rejected if it would end a Deny.
+- Before a pipeline gives up its name, the roles that trust this name are bound to the pipeline's id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from sixfold.files.lock import FileLock
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold.supervisor import control
+from sixfold_events.unique_ids import PipelineId
+from sixfold_functions.iam import admin, authorization
+from sixfold_functions.iam.directory import Directory, Role, User
+from sixfold_functions.iam.sts import sessions
+from sixfold_functions.policy import condition_keys, denies, document, trust_policy
+from sixfold_functions.policy.conditions import Context
+
+
+class Rename(NamedTuple):
+    """What a rename changes for policies."""
+
+    arns: Mapping[str, str]
+    """The new ARN by the old one, for the resource and for all others whose ARNs contain its name."""
+    user: User | None = None
+    """If a user is renamed: the user after the rename."""
+
+
+class _Holder(NamedTuple):
+    """Policies that are evaluated together, and the condition keys that describe their caller."""
+
+    label: str
+    statements: list[document.Statement]
+    context: Context
+    renamed_keys: Context
+    """The keys of `context` that the rename changes, with their new values."""
+
+
+def check_rename(
+    directory: Directory, session: sessions.Session, rename: Rename, code: str = "AccessDeniedException"
+) -> None:
+    """Raises AwsError with `code` if a Deny applies before the rename, and no equal one applies after it.
+
+    The policies of all users, groups and roles count, because a denied user could ask someone else to rename.
+    """
+    for holder in _iter_holders(directory, session, rename):
+        for old_arn, new_arn in rename.arns.items():
+            if denies.is_ended(holder.statements, old_arn, new_arn, holder.context, holder.renamed_keys):
+                owner = holder.label if session.kind == sessions.ROOT else "a user, group or role"
+                raise AwsError(
+                    code,
+                    f"The rename would end a Deny in a policy of {owner}: it applies to {old_arn}, but not to "
+                    f"{new_arn}. Add the new name to that Deny, and try again",
+                )
+
+
+def _iter_holders(directory: Directory, session: sessions.Session, rename: Rename) -> Iterator[_Holder]:
+    old_keys: Context = {}
+    new_keys: Context = {}
+    for user in directory.users.values():
+        is_renamed = rename.user is not None and rename.user.unique_id == user.unique_id
+        if rename.user is not None and is_renamed:
+            old_keys, new_keys = _describe(user), _describe(rename.user)
+        statements = _list_statements(directory, user)
+        yield _Holder(f"user {user.name}", statements, _describe(user), new_keys if is_renamed else {})
+    for old_arn, new_arn in rename.arns.items():
+        if ":codepipeline:" in old_arn:
+            old_keys, new_keys = {"aws:SourceArn": (old_arn,)}, {"aws:SourceArn": (new_arn,)}
+    for role in directory.roles.values():
+        yield _Holder(f"role {role.name}", _list_statements(directory, role), _describe(role), {})
+        if new_keys:
+            yield _Holder(f"role {role.name}", list(role.trust), old_keys, new_keys)
+    if session.policies or session.policy_arns:
+        session_policies = authorization.collect_policies(directory, session).session_policies
+        statements = [statement for named_policy in session_policies for statement in named_policy.policy]
+        yield _Holder("this session", statements, {}, {})
+
+
+def _list_statements(directory: Directory, entity: Role | User) -> list[document.Statement]:
+    """Returns the statements that apply to a user or role, with those of its groups and its boundary."""
+    groups = directory.get_groups(entity.name) if isinstance(entity, User) else []
+    owners = [entity, *groups]
+    arns = [entity.event.boundary, *(arn for owner in owners for arn in owner.event.attached)]
+    managed = [managed.policy for arn in arns if arn and (managed := directory.find_managed_policy(arn))]
+    inline = [named_policy.policy for owner in owners for named_policy in owner.inline]
+    return [statement for policy in (*inline, *managed) for statement in policy]
+
+
+def _describe(entity: Role | User) -> Context:
+    """Returns the condition keys that are the same in all calls of a user or role."""
+    context = {f"{condition_keys.TAG}{name}": (value,) for name, value in entity.event.tags.items()}
+    context["aws:PrincipalArn"] = (entity.arn,)
+    if isinstance(entity, User):
+        context |= {"aws:username": (entity.name,), "aws:userid": (entity.unique_id,)}
+    return context
+
+
+def create_change_lock(process: Process) -> FileLock:
+    """Returns the lock that orders the changes of users, roles and policies on this machine."""
+    return FileLock(process.data_dir / control.DIRECTORY / "identity.iam.lock")
+
+
+async def bind_pipeline_name(process: Process, name: str, pipeline_id: PipelineId, *, overwrite: bool = False) -> None:
+    """Binds the roles that trust the pipeline `name` to `pipeline_id`. Call it before the name becomes free.
+
+    A role that is already bound to an earlier owner of the name changes only with `overwrite`. Raises BusError.
+    """
+    publisher = Publisher(process.require_bus(), source="/identity/iam", clock=process.clock)
+    async with create_change_lock(process).hold(process.clock):
+        for role in list((await admin.load_directory(process)).roles.values()):
+            bound_ids = role.event.pipeline_ids
+            if name in trust_policy.list_pipeline_names(role.trust) and (overwrite or name not in bound_ids):
+                await publisher.publish(replace(role.event, pipeline_ids={**bound_ids, name: pipeline_id}))
+
+
+def list_trusted_names(role: Role, pipeline_id: PipelineId, current_name: str) -> list[str]:
+    """Returns the names by which a role's trust policy can refer to the pipeline of a repository."""
+    owners = {current_name: pipeline_id, **role.event.pipeline_ids}
+    return [name for name, owner in owners.items() if owner == pipeline_id]
