@@ -153,10 +153,7 @@ _NO_OPTIONS = Field()
 
 def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str]) -> Any:
     options = get_options(hint)
-    if typing.get_origin(hint) is typing.Annotated:
-        hint = typing.get_args(hint)[0]
-    if isinstance(hint, typing.NewType) and hint.__supertype__ in _PRIMITIVES:
-        hint = hint.__supertype__
+    hint = _unwrap(hint)
     if options.name and options.name in named_types:
         return named_types[options.name]
     if options.size:
@@ -199,6 +196,15 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
         f"{path}: {hint} is not supported; use str, int, float, bool, bytes, datetime, date, time, UUID, Decimal, "
         "Enum, Literal, Optional, list, tuple[…, ...], dict[str, …] or a Struct of these"
     )
+
+
+def _unwrap(hint: Any) -> Any:
+    """Returns the type inside `Annotated[…]`, and the primitive type for which a NewType stands."""
+    if typing.get_origin(hint) is typing.Annotated:
+        hint = typing.get_args(hint)[0]
+    if isinstance(hint, typing.NewType) and hint.__supertype__ in _PRIMITIVES:
+        return hint.__supertype__
+    return hint
 
 
 def _build_symbols_schema(values: Sequence[Any], path: str, unknown: str | None = None) -> Schema:
