@@ -127,6 +127,18 @@ async def wait_for_event(clock: Clock, event: asyncio.Event, timeout_s: float) -
             wait.cancel()
 
 
+async def wait_until(clock: Clock, event: asyncio.Event, due_ms: int | None) -> None:
+    """Returns when `event` is set, or at the wall-clock time `due_ms`, if there is one.
+
+    Returns after about `STEP_CHECK_S` if that time is further away, so call it in a loop.
+    """
+    if due_ms is None:
+        await event.wait()
+        return
+    remaining_s = (due_ms - now_ms(clock)) / 1000
+    await wait_for_event(clock, event, min(remaining_s, compute_tick_delay_s(clock.monotonic(), STEP_CHECK_S)))
+
+
 def compute_tick_delay_s(now_s: float, every_s: float) -> float:
     """Returns how long periodic work should sleep: the seconds from `now_s` to the next multiple of `every_s`.
 

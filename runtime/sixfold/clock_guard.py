@@ -129,16 +129,22 @@ def _merge(older: Span, newer: Span) -> Span:
 
 
 class ClockGuard:
-    """The history of the wall clock of one data directory. Its methods are cheap, and raise no error.
+    """The history of the wall clock of one data directory. Its methods are cheap, and only `confirm` can fail.
 
     Each method reads the clocks, and stores the history if necessary. If the file is lost, the history starts again.
     """
 
-    def __init__(self, data_dir: Path, clock: clocks.Clock, *, is_read_only: bool = False) -> None:
-        self._path = data_dir / FILE.pattern
+    def __init__(self, data_dir: Path | None, clock: clocks.Clock, *, is_read_only: bool = False) -> None:
+        """Without `data_dir`, the history is only in memory."""
+        self._path = None if data_dir is None else data_dir / FILE.pattern
         self._clock = clock
         self._is_read_only = is_read_only
         self._cached: History | None = None
+
+    @property
+    def id(self) -> str:
+        """Tells this history from those of other machines. Store it with a time that several machines evaluate."""
+        return self.observe().id
 
     def compute_cutoff_ms(self, age_ms: int) -> int:
         """Returns a time such that anything that this machine's clock dated at or before it is at least `age_ms` old.
@@ -179,8 +185,9 @@ class ClockGuard:
         """Counts all time up to the clock's current reading as passed. Raises PrivateFileError."""
         history = self.observe()
         span = Span(0, history.spans[-1].last_ms)
-        self._cached = None
-        FILE.write(self._path, replace(history, spans=(span,), step=None))
+        self._cached = replace(history, spans=(span,), step=None)
+        if self._path is not None:
+            FILE.write(self._path, self._cached)
 
     def observe(self) -> History:
         """Returns the history up to now."""
@@ -203,17 +210,19 @@ class ClockGuard:
 
     def _load(self) -> History:
         stored = None
-        with contextlib.suppress(OSError):
-            stored = FILE.read(self._path)
+        if self._path is not None:
+            with contextlib.suppress(OSError):
+                stored = FILE.read(self._path)
+        earlier = stored or self._cached
         reading = self._read_clocks()  # after the file, which must not be newer than the reading
-        history = start_history(reading) if stored is None else extend_history(stored, reading)
+        history = start_history(reading) if earlier is None else extend_history(earlier, reading)
         if stored is None or not _is_continuation(history, stored, SAVE_INTERVAL_MS):
             self._write(history)
         self._cached = history
         return history
 
     def _write(self, history: History) -> None:
-        if not self._is_read_only:
+        if self._path is not None and not self._is_read_only:
             with contextlib.suppress(private_files.PrivateFileError):  # the old file can only delay deletions
                 FILE.write(self._path, history)
 

@@ -140,15 +140,17 @@ class Context(msgspec.Struct, eq=False):
                 f"{self.function.name} scheduled {type(event).__name__}, which is in its own key_by=, so it would "
                 "return out of order; give the event's class that field as its key=, and remove it from key_by="
             )
+        set_ms = 0
         if isinstance(at, datetime.timedelta):
-            due_ms = self._effects.time_ms + round(at.total_seconds() * 1000)
+            set_ms = self._effects.time_ms
+            due_ms = set_ms + round(at.total_seconds() * 1000)
         elif at.tzinfo is None:
             raise errors.DeclarationError(f"{self.function.name}: {at.isoformat()} has no time zone; add one")
         else:
             due_ms = round(at.timestamp() * 1000)
         if self.function.ordering == "time":
             due_ms = max(due_ms, self._effects.time_ms + 1)  # an event cannot come before its cause
-        self._effects.set_timer(name or None, ScheduledEvent(due_ms, event))
+        self._effects.set_timer(name or None, ScheduledEvent(due_ms, event, set_ms))
 
     def unschedule(self, name: str) -> None:
         """Cancels the timer `name`. Without effect if it does not exist or has fired."""

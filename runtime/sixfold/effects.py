@@ -40,6 +40,8 @@ class ScheduledEvent(NamedTuple):
 
     due_ms: int
     event: Event
+    set_ms: int = 0
+    """See `Timer.set_ms`."""
 
 
 class Effects(msgspec.Struct, eq=False):
@@ -127,7 +129,7 @@ class Effects(msgspec.Struct, eq=False):
             self.reply = await encryptor.encrypt(self.reply)
         for name, scheduled in self.timers.items():
             if scheduled is not None:
-                self.timers[name] = ScheduledEvent(scheduled.due_ms, await encryptor.encrypt(scheduled.event))
+                self.timers[name] = scheduled._replace(event=await encryptor.encrypt(scheduled.event))
 
     def encode_outputs(self) -> list[NewRecord]:
         """Returns the emitted events and then the reply, as records.
@@ -172,7 +174,7 @@ class Effects(msgspec.Struct, eq=False):
         for index, (name, scheduled) in enumerate(self.timers.items()):
             if scheduled is not None:
                 record = self._encode(scheduled.event, -1 - index, scheduled.due_ms * 1000)
-                timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms)
+                timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms, set_ms=scheduled.set_ms)
         partition = self.record.partition if self.timer_partition is None else self.timer_partition
         return state_timers.to_writes(partition, timers)
 

@@ -58,7 +58,8 @@ async def _delete_keys(process: Process) -> None:
 
 def _delete_all_keys(call: Call) -> Outcome:
     service = call.service
-    return Outcome(changes=[lifecycle.build_tombstone(key, service.now_ms) for key in service.key_store.iter_keys()])
+    keys = service.key_store.iter_keys()
+    return Outcome(changes=[lifecycle.build_tombstone(key, service.now_ms, service.domain.epoch) for key in keys])
 
 
 async def _delete_identities(process: Process) -> None:

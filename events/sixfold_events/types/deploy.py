@@ -181,6 +181,8 @@ class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
     config: str = ""
     location: str = ""
     options: str = ""
+    number: int = 0
+    """Position among the deployments of its group, in the order of their creation. The first has 1."""
 
 
 class DeploymentTargetChanged(Event, topic="deploy.targets", key="deployment_id"):

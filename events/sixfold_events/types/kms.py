@@ -97,6 +97,10 @@ class KeyChanged(Event, topic="kms.keys", key="entry"):
     """`PRIMARY`, `REPLICA`, or empty for a single-region key."""
     primary_region: str = ""
     replica_regions: list[str] = msgspec.field(default_factory=list)
+    pending_since_ms: dict[str, int] = msgspec.field(default_factory=dict)
+    """When each machine first saw the key pending deletion, by its own clock. The key is the id of its clock guard."""
+    deleted_epoch: int = 0
+    """For a deleted key: the newest epoch whose domain key may have encrypted its material."""
 
 
 class AliasChanged(Event, topic="kms.keys", key="entry"):

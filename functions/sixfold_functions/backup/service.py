@@ -113,7 +113,7 @@ class BackupWriter:
     async def step(self) -> RestorePoint | None:
         """Stores and returns a new restore point with all changes since the last one; None if none was needed."""
         now_ms = clocks.now_ms(self._process.clock)
-        if self._recorder is None or self.newest is None or now_ms - self.newest.point.at_ms > PAUSE_MS_MAX:
+        if self._recorder is None or self.newest is None or abs(now_ms - self.newest.point.cut_ms) > PAUSE_MS_MAX:
             await self._start_generation()
         elif self._is_next_ready:
             self._recorder, self._next, self._is_next_ready = self._next, None, False
@@ -198,8 +198,8 @@ class BackupWriter:
             self._housekeeping_ms = now_ms
             self._housekeeping = asyncio.create_task(self._run_housekeeping(newest, now_ms))
 
-    def _apply_retention(self, newest: RestorePoint, now_ms: int) -> None:
-        self._first = self.archive.find_oldest_needed_base(newest, now_ms - self._settings.retention_days * DAY_MS)
+    def _apply_retention(self, newest: RestorePoint, cutoff_ms: int) -> None:
+        self._first = self.archive.find_oldest_needed_base(newest, cutoff_ms)
         # Objects are deleted only after a stored point has said that they are not needed.
         if self._first == newest.first != self._deleted_before:
             first = self.archive.read_point(newest.first).point
@@ -216,9 +216,10 @@ class BackupWriter:
 
     async def _run_housekeeping(self, newest: RestorePoint, now_ms: int) -> None:
         is_due = now_ms - _parse_generation_ms(newest.generation) >= GENERATION_MS
+        cutoff_ms = self._process.clock_guard.compute_cutoff_ms(self._settings.retention_days * DAY_MS)
         try:
             is_due = is_due or not await asyncio.to_thread(self._has_base, newest)
-            await asyncio.to_thread(self._apply_retention, newest, now_ms)
+            await asyncio.to_thread(self._apply_retention, newest, cutoff_ms)
             self.warning = ""
         except (errors.SixfoldError, OSError) as error:
             self.warning = f"cannot apply the retention: {error}"

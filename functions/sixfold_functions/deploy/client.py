@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
@@ -62,9 +63,14 @@ class History:
                 del self.deployments[oldest.deployment_id], self._groups[oldest.group_id][oldest.deployment_id]
 
     def list_newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
-        """Returns the deployments of a group, or of all groups."""
-        deployments = self._groups.get(group_id, {}) if group_id else self.deployments
-        return sorted(deployments.values(), key=lambda deployment: deployment.created_at_ms)[::-1]
+        """Returns the deployments of a group, or of all groups. Only different groups are interleaved by time."""
+        if not group_id:
+            by_group = [self._sort_group(known_id) for known_id in self._groups]
+            return list(heapq.merge(*by_group, key=lambda deployment: deployment.created_at_ms, reverse=True))
+        return self._sort_group(group_id)
+
+    def _sort_group(self, group_id: str) -> list[DeploymentChanged]:
+        return sorted(self._groups.get(group_id, {}).values(), key=lambda deployment: deployment.number)[::-1]
 
     def get(self, deployment_id: str) -> DeploymentChanged:
         """Returns a deployment. Raises UsageError if there is none with this id."""

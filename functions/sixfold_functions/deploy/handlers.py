@@ -132,8 +132,9 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
     ctx.emit(*commands, *(effect for effect in effects if isinstance(effect, Event)))
     for timer in (effect for effect in effects if isinstance(effect, model.Timer)):
         if timer.due_ms:
-            due = datetime.datetime.fromtimestamp(timer.due_ms / 1000, datetime.UTC)
-            ctx.schedule(due, DeploymentTimerFired(group_id=after.id, due_at_ms=timer.due_ms), name=after.id)
+            # A delay, unlike a time, is corrected if the clock is set back.
+            delay = datetime.timedelta(milliseconds=timer.due_ms - clocks.now_ms(ctx.clock))
+            ctx.schedule(delay, DeploymentTimerFired(group_id=after.id, due_at_ms=timer.due_ms), name=after.id)
         else:
             ctx.unschedule(after.id)
 

@@ -123,6 +123,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
 
     spec: DeploymentSpec
     created_ms: int
+    number: int = 0
+    """See `DeploymentChanged.number`."""
     status: str
     plan: Plan | None = None
     """None until it is prepared."""
@@ -196,6 +198,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
             rollback_id=self.rollback_id,
             targets=dict(Counter(self.statuses.values())),
             blue_green=bool(self.plan and self.plan.labels),
+            number=self.number,
             created_at_ms=self.created_ms,
             changed_at_ms=now_ms,
         )
@@ -211,6 +214,8 @@ class Group(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     current: Deployment | None = None
     queue: tuple[Deployment, ...] = ()
+    created_count: int = 0
+    """Number of deployments that the group has had."""
     last_good: DeploymentSpec | None = None
     """The last requested deployment that succeeded."""
     last_good_ms: int = 0

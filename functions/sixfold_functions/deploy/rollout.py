@@ -161,6 +161,8 @@ class _Decision:
                 for name, target in self.running.targets.items()
             }
             self._set(targets=targets)
+        elif self.now_ms < event.due_at_ms - self.limits.late_ms:
+            self._limit_deadlines()
         for instance, target in self.running.targets.items():
             if self._is_running(running) and self.now_ms >= min(target.due_ms, target.limit_ms):
                 self._on_agent_timeout(instance, target)
@@ -173,6 +175,21 @@ class _Decision:
                 ignore_errors=self.plan.ignore_alarm_errors,
             )
             self.effects.append(check)
+
+    def _limit_deadlines(self) -> None:
+        """Brings the deadlines back after the clock was set back: none is further away than its whole time."""
+        running = self.running
+        limit_ms = self.now_ms + self.limits.step_ms_max + self.limits.grace_ms
+        targets = {
+            name: replace(target, due_ms=min(target.due_ms, limit_ms), limit_ms=min(target.limit_ms, limit_ms))
+            for name, target in running.targets.items()
+        }
+        wait_ms = running.current_phase.wait_ms if running.plan else self.limits.prepare_ms
+        self._set(
+            targets=targets,
+            wait_until_ms=min(running.wait_until_ms, self.now_ms + wait_ms),
+            alarms_at_ms=min(running.alarms_at_ms, self.now_ms),
+        )
 
     def _on_agent_timeout(self, instance: str, target: Target) -> None:
         name = self.running.current_phase.events[target.position]
@@ -191,9 +208,9 @@ class _Decision:
         status = self.group.current.statuses.get(instance) if self.group.current else None
         joined = _without(self.group.joined, instance)
         if event.joined:
-            waits = (
-                status in (None, model.PENDING, model.FAILED, model.SKIPPED) and event.at_ms >= self.group.last_good_ms
-            )
+            # If the last success seems to lie in the future, the clock was set back, and the times prove nothing.
+            took_part = event.at_ms < self.group.last_good_ms <= self.now_ms
+            waits = status in (None, model.PENDING, model.FAILED, model.SKIPPED) and not took_part
             self.group = replace(self.group, joined=(*joined, instance) if waits else joined)
             return
         self.group = replace(self.group, joined=joined, unhealthy=self.group.unhealthy - {instance})
@@ -475,10 +492,10 @@ class _Decision:
 
     def _create_deployment(self, spec: DeploymentSpec) -> Deployment:
         """Creates a deployment and remembers its id, so that a repeated request has no effect."""
-        self.group = replace(
-            self.group, recent_ids=(*self.group.recent_ids, spec.deployment_id)[-model.RECENT_IDS_MAX :]
-        )
-        return Deployment(spec=spec, created_ms=self.now_ms, status=model.QUEUED)
+        recent_ids = (*self.group.recent_ids, spec.deployment_id)[-model.RECENT_IDS_MAX :]
+        number = self.group.created_count + 1
+        self.group = replace(self.group, recent_ids=recent_ids, created_count=number)
+        return Deployment(spec=spec, number=number, created_ms=self.now_ms, status=model.QUEUED)
 
     def _set(self, **fields: object) -> None:
         before = self.running

@@ -133,7 +133,9 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
         if lookup.alias:
             raise AwsError("NotFoundException", f"Alias {lookup.arn} is not found.")
         raise AwsError("NotFoundException", f"Key '{lookup.arn}' does not exist")
-    return key_store.without_expired_material(lookup.key, call.service.now_ms)
+    # Expired material is unusable immediately. Storing the key without it would destroy it, which needs certainty.
+    now_ms = call.service.clock_guard.compute_certain_now_ms() if call.is_mutating else call.service.now_ms
+    return key_store.without_expired_material(lookup.key, now_ms)
 
 
 def authorize_without_key(call: Call, resource: str = "*", extra_context: Context | None = None) -> None:

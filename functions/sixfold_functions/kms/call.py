@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged
 from sixfold_functions.kms import key_store
@@ -66,6 +66,17 @@ class Caller:
         return select_caller_arns(self.arns, self.unique_id, principal_ids)
 
 
+class ClockGuard(Protocol):
+    """Tells how much time has certainly passed on this machine. See `sixfold.clock_guard.ClockGuard`."""
+
+    @property
+    def id(self) -> str: ...
+
+    def compute_cutoff_ms(self, age_ms: int) -> int: ...
+
+    def compute_certain_now_ms(self) -> int: ...
+
+
 class OperationContext(NamedTuple):
     """What KMS operations work with: the key store, the keys that encrypt key material, randomness and the time."""
 
@@ -74,6 +85,7 @@ class OperationContext(NamedTuple):
     entropy: Callable[[int], bytes]
     now_ms: int
     loader: asymmetric.PrivateKeyCache
+    clock_guard: ClockGuard
     generate: Callable[[str], bytes] = asymmetric.generate
     """Generates a private key for a key spec."""
     validate_private_key: Callable[[bytes], tuple[str, bytes]] = asymmetric.validate_private_key
@@ -93,6 +105,8 @@ class Call(NamedTuple):
     region: Region
     caller: Caller
     service: OperationContext
+    is_mutating: bool = False
+    """Whether the operation may store the key that it has looked up."""
 
     def get(self, name: str, default: Any = None) -> Any:
         """Returns the request's parameter `name`, or `default` if the request does not have it."""

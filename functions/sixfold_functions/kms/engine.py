@@ -74,6 +74,7 @@ class KeyEngine:
         self._directory = directory
         self._keys = process.create_topic_view("kms.keys", self.key_store.apply)
         self._clock = process.clock
+        self._clock_guard = process.clock_guard
         self._data_dir = process.data_dir
 
     def authenticate(self, request: KeyRequested) -> AuthenticatedSession:
@@ -251,6 +252,7 @@ class KeyEngine:
             entropy=os.urandom,
             now_ms=clocks.now_ms(self._clock),
             loader=asymmetric.PrivateKeyCache(loaded=domain.private_keys),
+            clock_guard=self._clock_guard,
             generate=lambda spec: _generate_private_key(spec, run_blocking),
             validate_private_key=lambda private: run_blocking(lambda: asymmetric.validate_private_key(private)),
             identify=self._directory.directory.find_principal_id,
@@ -268,7 +270,11 @@ class KeyEngine:
         await self.catch_up(0.0)
         self._vault.invalidate()
         await epochs.advance_rotation(
-            self._data_dir, self.key_store, self._vault.get_domain_keys(), clocks.now_ms(self._clock)
+            self._data_dir,
+            self.key_store,
+            self._vault.get_domain_keys(),
+            now_ms=clocks.now_ms(self._clock),
+            cutoff_ms=self._clock_guard.compute_cutoff_ms(epochs.GRACE_MS),
         )
         self._vault.invalidate()
         return len(epochs.find_stale_keys(self.key_store.iter_keys(), self._vault.get_domain_keys()))

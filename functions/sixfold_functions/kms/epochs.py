@@ -91,13 +91,13 @@ class RotationState(NamedTuple):
     A domain key encrypts the stored key material of KMS keys.
     """
 
-    deleted_ms: int
-    """Time of the last deletion of a key; -1 if there was none."""
     lost_epoch: int
-    """Newest epoch whose domain key encrypted imported material that was since deleted; 0 if there is none."""
+    """Newest epoch whose domain key encrypted key material that was since deleted; 0 if there is none."""
     stale: int
     """Number of keys whose material is encrypted for an earlier epoch."""
     now_ms: int
+    cutoff_ms: int
+    """An epoch that started at this time or earlier is certainly `GRACE_MS` old."""
     shared: bool = False
     """Whether other zones have copies of the key set."""
 
@@ -112,10 +112,12 @@ def compute_next_rotation_step(
     parts, changed or not.
     """
     if len(root.epochs) > 1:
-        if state.stale or state.now_ms < clear.epoch_since_ms + GRACE_MS:
+        if clear.epoch_since_ms > state.now_ms:  # the clock was set back
+            return root, msgspec.structs.replace(clear, epoch_since_ms=state.now_ms)
+        if state.stale or clear.epoch_since_ms > state.cutoff_ms:
             return root, clear
         return file_format.without_old_epochs(root), msgspec.structs.replace(clear, shredded_ms=state.now_ms)
-    if not root.next_key and state.deleted_ms < clear.epoch_since_ms and state.lost_epoch < root.epoch:
+    if not root.next_key and state.lost_epoch < root.epoch:
         return root, clear
     if not root.next_key and state.shared:
         return file_format.add_pending_key(root, lambda _: new_key), clear
@@ -123,13 +125,13 @@ def compute_next_rotation_step(
     return new_root, msgspec.structs.replace(clear, epoch=new_root.epoch, epoch_since_ms=state.now_ms)
 
 
-async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, now_ms: int) -> PlaintextHeader:
+async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, *, now_ms: int, cutoff_ms: int) -> PlaintextHeader:
     """Takes the next step in the rotation of the domain key, if one is due. The domain key encrypts key material.
 
     Writes the result to the root key file in `data_dir`, and returns the unencrypted part of that file. Several
-    processes can call this at the same time. Raises RootKeyError.
+    processes can call this at the same time. For `cutoff_ms`, see `RotationState`. Raises RootKeyError.
     """
-    state = RotationState(store.deleted_ms, store.lost_epoch, len(find_stale_keys(store.iter_keys(), domain)), now_ms)
+    state = RotationState(store.lost_epoch, len(find_stale_keys(store.iter_keys(), domain)), now_ms, cutoff_ms)
     new_key = os.urandom(file_format.KEY_BYTES)
 
     def change(root: file_format.KeySet, clear: PlaintextHeader) -> tuple[file_format.KeySet, PlaintextHeader]:
@@ -139,7 +141,7 @@ async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, 
         due = compute_next_rotation_step(
             root, clear, state._replace(shared=bool(replication.list_other_zones(data_dir))), new_key
         )
-        if due != (root, clear) and (behind := replication.list_zones_behind(data_dir, root, now_ms - GRACE_MS)):
+        if due != (root, clear) and (behind := replication.list_zones_behind(data_dir, root, cutoff_ms)):
             structlog.get_logger().warning(
                 "the destruction of deleted keys waits for zones", action="kms.epoch.waits", zones=behind
             )

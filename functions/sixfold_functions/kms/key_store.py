@@ -79,16 +79,14 @@ class Region:
     """Maps version ids to key ids."""
     uses: dict[str, KeyUsed] = field(default_factory=dict)
     """Last use by key id."""
-    deleted_ms: int = -1
-    """Time of the last deletion of a key; -1 if there was none."""
     lost_epoch: int = 0
-    """Newest epoch whose domain key encrypted imported material that was since deleted; 0 if there is none."""
+    """Newest epoch whose domain key encrypted key material that was since deleted; 0 if there is none."""
 
     def apply(self, event: KeyChanged | AliasChanged | GrantChanged | KeyUsed) -> None:
         """Updates the region's keys, aliases or grants with an event of the topic `kms.keys`."""
         match event:
             case KeyChanged() if event.state == DELETED:
-                self.deleted_ms = max(self.deleted_ms, event.deletion_at_ms)
+                self.lost_epoch = max(self.lost_epoch, event.deleted_epoch)
                 self.keys.pop(event.key_id, None)
                 self.grants.pop(event.key_id, None)
                 self.uses.pop(event.key_id, None)
@@ -238,13 +236,8 @@ class KeyStore:
             yield from region.keys.values()
 
     @property
-    def deleted_ms(self) -> int:
-        """Time of the last deletion of a key; -1 if there was none."""
-        return max((region.deleted_ms for region in self._regions.values()), default=-1)
-
-    @property
     def lost_epoch(self) -> int:
-        """Returns the highest epoch in which imported key material was encrypted that has since been deleted, or 0.
+        """Returns the highest epoch in which key material was encrypted that has since been deleted, or 0.
 
         An epoch is the number of a domain key. Domain keys are KMS's internal keys that encrypt stored key material.
         """

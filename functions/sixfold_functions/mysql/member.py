@@ -228,6 +228,7 @@ class Member:
             name=process.name,
             volume=self.log.volume,
             clock=process.clock,
+            clock_guard=process.clock_guard,
         )
         self.update(message="waits for four copies of the volume")
         try:

@@ -25,6 +25,7 @@ from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
+from sixfold.clock_guard import ClockGuard
 from sixfold.files import system_file
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.tls import settings as tls_settings
@@ -73,6 +74,7 @@ async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
         checks: dict[str, Check] = {
             "data-directory": functools.partial(check_data_directory, settings.data_dir),
             "disk": functools.partial(check_disk, settings.data_dir),
+            "clock": functools.partial(check_clock, settings.data_dir, clocks.SystemClock()),
             "formats": functools.partial(_check_formats, settings),
             "processes": system.check_processes,
             "port": functools.partial(system.check_port, port),
@@ -183,6 +185,14 @@ def check_certificates(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]
     for description, is_valid in certificates.find_expiry_problems(chain, clock.now()):
         fix = f"put a valid one into {tls.certificate_file}; the gateway loads it without a restart"
         yield Problem(description, fix, is_warning=is_valid)
+def check_clock(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]:
+    """Finds a large step of the clock in the last day, or since the system last ran."""
+    if step := ClockGuard(data_dir, clock, is_read_only=True).find_recent_step():
+        fix = (
+            "check `date`, and correct the clock if it is wrong. Nothing is deleted early because of the step; if that "
+            "time has really passed, see `sixfold clock confirm --help`"
+        )
+        yield Problem(step.describe(), fix, is_warning=True)
 
 
 def _check_formats(settings: base.Settings) -> Iterator[Problem]:

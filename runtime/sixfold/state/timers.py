@@ -32,6 +32,10 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
     headers: list[Header]
     partition: int | None = None
     """Target partition; None selects it by key."""
+    set_ms: int = 0
+    """The clock's reading when the timer was set with a delay; 0 if it was set to a time."""
+    corrections: int = 0
+    """For the tick of a schedule: how often it was corrected after the clock was set back."""
 
     def record(self) -> NewRecord:
         """The record to publish at the due time."""
@@ -43,8 +47,8 @@ class Timer(msgspec.Struct, frozen=True, array_like=True):
 _DECODER = msgspec.msgpack.Decoder(Timer)
 
 
-def create_timer(record: NewRecord, *, due_ms: int) -> Timer:
-    """Creates a timer that publishes `record`."""
+def create_timer(record: NewRecord, *, due_ms: int, set_ms: int = 0) -> Timer:
+    """Creates a timer that publishes `record`. If `due_ms` comes from a delay, `set_ms` is when the delay began."""
     return Timer(
         due_ms=due_ms,
         topic=record.topic,
@@ -52,6 +56,7 @@ def create_timer(record: NewRecord, *, due_ms: int) -> Timer:
         value=record.value,
         headers=list(record.headers),
         partition=record.partition,
+        set_ms=set_ms,
     )
 
 
@@ -75,6 +80,8 @@ class Timers:
     def __init__(self) -> None:
         self._timers: dict[bytes, Timer] = {}
         self._heap: list[tuple[int, bytes]] = []
+        self._set_ms_max = 0
+        """No timer was set later than this."""
 
     def __len__(self) -> int:
         return len(self._timers)
@@ -102,6 +109,7 @@ class Timers:
             return
         timer = decode(value)
         self._timers[key] = timer
+        self._set_ms_max = max(self._set_ms_max, timer.set_ms)
         heapq.heappush(self._heap, (timer.due_ms, key))
         if len(self._heap) > 2 * len(self._timers) + 1_000:  # most entries belong to replaced or deleted timers
             self._heap = [(pending.due_ms, name) for name, pending in self._timers.items()]
@@ -117,6 +125,13 @@ class Timers:
                 return due_ms
             heapq.heappop(self._heap)  # the timer was replaced or deleted
         return None
+
+    def list_set_after(self, time_ms: int) -> list[tuple[bytes, Timer]]:
+        """Returns the timers whose delay began after `time_ms`. Takes constant time while there are none."""
+        if self._set_ms_max <= time_ms:
+            return []
+        self._set_ms_max = max((timer.set_ms for timer in self._timers.values()), default=0)
+        return [(key, timer) for key, timer in self._timers.items() if timer.set_ms > time_ms]
 
     def pop_due(self, now_ms: int) -> Iterator[tuple[bytes, Timer]]:
         """Removes and yields the due timers, earliest first."""

@@ -9,6 +9,7 @@ offsets of their records. After a failed commit:
   is retried.
 - Rejected, with dead letters or retries in it: these are stored first, one by one (`FailureTopics`). If the bus rejects
   them as well, their partition waits and the others continue.
+- Rejected, with a timer's event that its topic no longer accepts: that event becomes a dead letter.
 - Any other error ends the worker. A new one continues after the committed offsets.
 """
 
@@ -275,7 +276,7 @@ class Committer:
     async def _on_rejected(self, batches: Sequence[CommitBatch], error: Exception) -> bool:
         """Narrows down what the bus rejected. Returns whether to send `batches` again immediately.
 
-        Raises `error` if the rejected record is not a dead letter or a retry record.
+        Raises `error` if the rejected record is not a dead letter, a retry record or the event of a timer.
         """
         self.commit_count += 1
         owners = list(dict.fromkeys(batch.owner for batch in batches))
@@ -283,7 +284,7 @@ class Committer:
             for owner in owners:
                 await self._commit([batch for batch in batches if batch.owner is owner])
             return False
-        if self._set_aside(batches):
+        if self._set_aside(batches) or await self._replace_timer_outputs(batches):
             return True
         if not any(batch.failures for batch in batches):
             raise error
@@ -332,6 +333,16 @@ class Committer:
                 batch.failures.extend(failure_records)
                 batch.outputs = [output for output in batch.outputs if output.topic not in names]
         return has_moved
+
+    async def _replace_timer_outputs(self, batches: Sequence[CommitBatch]) -> bool:
+        """Replaces the events of timers that their topics do not accept by dead letters. Returns whether it found any."""
+        has_replaced = False
+        for batch in batches:
+            letters = await self.failures.convert_unwritable(batch.timer_outputs)
+            batch.timer_outputs = [output for output in batch.timer_outputs if id(output) not in letters]
+            batch.outputs = [letters.get(id(output), output) for output in batch.outputs]
+            has_replaced |= bool(letters)
+        return has_replaced
 
     def _reject(self, owner: PartitionState, batches: Sequence[CommitBatch], error: Exception) -> None:
         """Schedules a later commit of the batches in `batches`, because the bus rejected a dead letter in them."""

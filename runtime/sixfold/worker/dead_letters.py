@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Sequence, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -19,6 +19,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, topics
 from sixfold.bus import offset_metadata, reader, validation
+from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.bus.base import (
     EARLIEST,
     Bus,
@@ -208,6 +209,31 @@ class FailureTopics:
             await self._store(records[0], limits)
             records.popleft()
 
+    async def convert_unwritable(self, records: Sequence[NewRecord]) -> dict[int, NewRecord]:
+        """Returns a dead letter for each of `records` that its topic does not accept, by the `id()` of the record.
+
+        `records` are the events of timers. Retries and dead letters among them are left to `store`.
+        """
+        specs = await self._bus.topics() if records else {}
+        letters = {}
+        for record in records:
+            if record.topic in self.names or not (reason := _find_rejection(record, specs.get(record.topic))):
+                continue
+            error = errors.PermanentError(
+                f"the event of a timer cannot be published: {reason}; correct the topic, publish the event again, "
+                "and discard this dead letter"
+            )
+            original = Record(record.topic, -1, -1, clocks.now_ms(self._clock), record.key, record.value, record.headers)
+            letters[id(record)] = to_dead_letter(self._function, original, 1, error)
+            self._counters.dead_letters += 1
+            structlog.get_logger().error(
+                "event of a timer sent to dead-letter topic",
+                action="dead_letter.stored",
+                function=self._function.name,
+                reason=reason,
+            )
+        return letters
+
     async def _store(self, record: NewRecord, limits: dict[str, int]) -> None:
         log = structlog.get_logger().bind(function=self._function.name)
         reason = await self._publish(record, limits)
@@ -255,6 +281,18 @@ class FailureTopics:
                 return ""
         limits[topic] = size - 1  # the settings are outdated, or not visible to this user
         return f"has {size:,} bytes, and topic {topic} allows less"
+
+
+def _find_rejection(record: NewRecord, spec: TopicSpec | None) -> str:
+    """Returns why the topic `spec` does not accept `record`; empty if it does. `spec` is None for a deleted topic."""
+    if spec is None:
+        return f"topic {record.topic} does not exist"
+    size = validation.compute_size_bytes(record.key, record.value, record.headers)
+    if size > spec.record_bytes_max:
+        return f"it has {size:,} bytes, and topic {spec.name} allows {spec.record_bytes_max:,}"
+    if record.key is None and spec.cleanup is Cleanup.COMPACT:
+        return f"it has no key, and topic {spec.name} is compacted"
+    return ""
 
 
 def _shrink(letter: NewRecord, reason: str) -> NewRecord:

@@ -10,12 +10,11 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError, TopicPartition
 from sixfold.functions import AnyFunction
+from sixfold.process import Process
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.partition import Partition, PartitionState, compute_rows_bytes
 
-WAIT_S_MAX = 3600.0
-"""Longest sleep, because the clock may be set."""
 RETRY_S = 1.0
 """Wait after a failed read."""
 
@@ -26,14 +25,15 @@ class ExpiryService:
     def __init__(
         self,
         function: AnyFunction,
-        clock: clocks.Clock,
+        process: Process,
         partitions: Mapping[TopicPartition, Partition],
         committer: Committer,
         on_step: Callable[[], None],
     ) -> None:
         """`on_step` is called after each step, which changes when the next row is due."""
         self._function = function
-        self._clock = clock
+        self._clock = process.clock
+        self._guard = process.clock_guard
         self._partitions = partitions
         self._committer = committer
         self._on_step = on_step
@@ -69,11 +69,12 @@ class ExpiryService:
             elif due_states:
                 await asyncio.sleep(0)  # reads need not wait, and handlers must get their turn
             else:
-                await clocks.wait_for_event(self._clock, self._changed, self._compute_wait_s())
+                await clocks.wait_until(self._clock, self._changed, self._find_next_check_ms())
 
     async def _delete_due_rows(self, state: PartitionState) -> None:
+        time_ms = min(self._get_time_ms(state), self._guard.compute_certain_now_ms())
         try:
-            deletions = await state.expiry.collect_deletions(self._get_time_ms(state))
+            deletions = await state.expiry.collect_deletions(time_ms)
         except BusError as error:
             if _is_accepting(state):
                 self._is_failing = True
@@ -98,16 +99,21 @@ class ExpiryService:
 
     def _is_due(self, state: PartitionState) -> bool:
         next_ms = state.expiry.next_ms
-        return next_ms is not None and next_ms <= self._get_time_ms(state)
+        if next_ms is None or next_ms > self._get_time_ms(state):
+            return False
+        return next_ms <= self._guard.compute_certain_now_ms()  # until then, the row is only hidden
 
-    def _compute_wait_s(self) -> float:
-        wait_s = WAIT_S_MAX
-        if self._function.ordering == "time":
-            return wait_s  # see `wake_if_due`
+    def _find_next_check_ms(self) -> int | None:
+        """Returns the wall-clock time at which the next row may be deleted; None if only `wake` can change that."""
+        times_ms = []
         for state in self._list_states():
-            if (next_ms := state.expiry.next_ms) is not None:
-                wait_s = min(wait_s, (next_ms - self._get_time_ms(state)) / 1000)
-        return wait_s
+            next_ms = state.expiry.next_ms
+            if next_ms is not None and (self._function.ordering != "time" or next_ms <= self._get_time_ms(state)):
+                times_ms.append(next_ms)  # for the other rows of a time-ordered function, see `wake_if_due`
+        if not times_ms:
+            return None
+        certain_ms = self._guard.compute_certain_now_ms()
+        return min(times_ms) + clocks.now_ms(self._clock) - certain_ms
 
 
 def _is_accepting(state: PartitionState) -> bool:

@@ -229,6 +229,8 @@ class CommitBatch:
     size_bytes: int = 0
     failures: deque[NewRecord] = field(default_factory=deque)
     """Rejected dead letters and retries among `outputs`. They are stored first, one by one."""
+    timer_outputs: list[NewRecord] = field(default_factory=list)
+    """The records among `outputs` that timers published. Their topics may have changed since the timers were set."""
     on_stored: list[Callable[[], None]] = field(default_factory=list)
     """Callbacks after the batch was stored."""
 
@@ -313,6 +315,10 @@ class PartitionState:
             if (timers.TABLE, self.number) in rows:
                 self.timers.apply_writes(rows[timers.TABLE, self.number])
                 self._on_timer()
+
+    def note_timer_output(self, record: NewRecord) -> None:
+        """Notes that a timer published `record`, the output that was added last."""
+        self._open_batch.timer_outputs.append(record)
 
     @property
     def is_dirty(self) -> bool:

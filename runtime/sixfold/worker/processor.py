@@ -334,10 +334,10 @@ class Processor(abc.ABC):
         """
         record, partition = item.record, item.partition
         original = self._get_original(record)
-        due_ms = clocks.now_ms(self._process.clock) + round(wait_s * 1000)
+        now_ms = clocks.now_ms(self._process.clock)
         retried = self._unwrap_retry(record)._replace(attempt=attempt)
         partitions = self._outputs.get_partition_count(self._function.retry_topic)
-        timer = retry.create_retry_timer(self._function, retried, due_ms=due_ms, partitions=partitions)
+        timer = retry.create_retry_timer(self._function, retried, now_ms=now_ms, wait_s=wait_s, partitions=partitions)
         rows = timers.to_writes(record.partition, {retry.format_timer_name(original): timer})
         row_bytes = validation.find_oversized_row_bytes(rows[timers.TABLE, record.partition], ROW_BYTES_MAX)
         if row_bytes is not None:

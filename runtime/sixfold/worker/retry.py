@@ -36,16 +36,15 @@ class RetriedRecord(NamedTuple):
     """How often the record was redriven from the dead-letter topic."""
 
 
-def create_retry_timer(function: AnyFunction, retried: RetriedRecord, *, due_ms: int, partitions: int) -> timers.Timer:
-    """Returns a timer that publishes a failed record to the function's retry topic at `due_ms`.
+def create_retry_timer(function: AnyFunction, retried: RetriedRecord, *, now_ms: int, wait_s: float, partitions: int) -> timers.Timer:
+    """Returns a timer that publishes a failed record to the function's retry topic after `wait_s`.
 
     `partitions` is the partition count of that topic. The record goes to the partition with the same number as its
     original one, if that exists.
     """
     partition = retried.record.partition
-    return timers.create_timer(
-        to_retry_record(function, retried, partition if partition < partitions else None), due_ms=due_ms
-    )
+    record = to_retry_record(function, retried, partition if partition < partitions else None)
+    return timers.create_timer(record, due_ms=now_ms + round(wait_s * 1000), set_ms=now_ms)
 
 
 def to_retry_record(function: AnyFunction, retried: RetriedRecord, partition: int | None = None) -> NewRecord:

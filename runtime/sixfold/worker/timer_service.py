@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
+import msgspec
 import structlog
 
 from sixfold import clock as clocks
@@ -22,8 +23,8 @@ TICK = "tick"
 """Name of the timer that publishes the next tick, the event by which a scheduled function is called."""
 CADENCE = "sixfold_cadence"
 """Header of that timer with the schedule that set it, so that a changed schedule replaces the timer."""
-WAIT_S_MAX = 3600.0
-"""Longest sleep. The clock may be set, and timers are late by this time at most."""
+STEP_BACK_MS_MAX = clocks.STEP_BACK_US_MAX // 1000
+"""Timers are corrected if the clock is further back than this. The clocks of two machines may differ a little."""
 
 
 class TimerService:
@@ -56,7 +57,9 @@ class TimerService:
         if every is not None and partition.tp == TopicPartition(topics.TICKS.name, 0):
             stored_tick = state.timers.get(TICK.encode())
             if stored_tick is None or dict(stored_tick.headers).get(CADENCE) != str(every).encode():
-                self._add_to_commit(partition, [], TICK, self._create_tick_timer(every, clocks.now_ms(self._clock)))
+                corrections = 0 if stored_tick is None else stored_tick.corrections
+                tick = self._create_tick_timer(every, clocks.now_ms(self._clock), corrections)
+                self._add_to_commit(partition, [], TICK, tick)
         self.wake()
 
     def wake(self) -> None:
@@ -84,14 +87,26 @@ class TimerService:
         """Publishes due timers until cancelled."""
         while True:
             self._changed.clear()
-            next_ms = self._find_next_due_ms()
             now_ms = clocks.now_ms(self._clock)
+            self._correct(now_ms)
+            next_ms = self._find_next_due_ms()
             if next_ms is not None and next_ms <= now_ms:
                 self._fire(now_ms)
                 await self._committer.wait_for_capacity()
                 continue
-            wait_s = WAIT_S_MAX if next_ms is None else min((next_ms - now_ms) / 1000, WAIT_S_MAX)
-            await clocks.wait_for_event(self._clock, self._changed, wait_s)
+            await clocks.wait_until(self._clock, self._changed, next_ms)
+
+    def _correct(self, now_ms: int) -> None:
+        """Starts the delays again that began later than `now_ms`, because the clock was set back since."""
+        every = self._function.every
+        for state in self._list_states():
+            for key, timer in state.timers.list_set_after(now_ms + STEP_BACK_MS_MAX):
+                if every is not None and key == TICK.encode():
+                    corrected = self._create_tick_timer(every, now_ms, timer.corrections + 1)
+                else:
+                    delay_ms = timer.due_ms - timer.set_ms
+                    corrected = msgspec.structs.replace(timer, due_ms=now_ms + delay_ms, set_ms=now_ms)
+                self._add_to_commit(state.partitions[0], [], key.decode(), corrected)
 
     def _list_states(self) -> list[PartitionState]:
         """Returns the state of each partition whose timers this worker may fire.
@@ -126,10 +141,13 @@ class TimerService:
         every = self._function.every
         for key, timer in state.timers.pop_due(until_ms):
             if every is not None and key == TICK.encode():
-                next_timer = self._create_tick_timer(every, max(clocks.now_ms(self._clock), timer.due_ms))
+                after_ms = max(clocks.now_ms(self._clock), timer.due_ms)
+                next_timer = self._create_tick_timer(every, after_ms, timer.corrections)
                 self._add_to_commit(state.partitions[0], [timer.record()], TICK, next_timer)
             else:
-                self._add_to_commit(state.partitions[0], [stamp(key, timer.record())], key.decode(), None)
+                record = stamp(key, timer.record())
+                self._add_to_commit(state.partitions[0], [record], key.decode(), None)
+                state.note_timer_output(record)
             if self._committer.is_full:
                 return
 
@@ -142,8 +160,11 @@ class TimerService:
         self._counters.emitted += len(outputs)
         self._committer.add(partition, size, records=0)
 
-    def _create_tick_timer(self, every: schedule.Schedule, after_ms: int) -> timers.Timer | None:
-        """Returns the timer for a scheduled function's first run after `after_ms`; None if there is no further run."""
+    def _create_tick_timer(self, every: schedule.Schedule, after_ms: int, corrections: int) -> timers.Timer | None:
+        """Returns the timer for a scheduled function's first run after `after_ms`; None if there is no further run.
+
+        `corrections` is part of the event's id. Otherwise a tick whose time comes twice would be skipped as a duplicate.
+        """
         name, topic = self._function.name, topics.TICKS.name
         try:
             due_ms = every.compute_next_ms(after_ms)
@@ -153,13 +174,13 @@ class TimerService:
             )
             return None
         attributes = cloudevents.Attributes(
-            id=cloudevents.derive_event_id(name, cloudevents.build_source_key(topic, 0, due_ms), 0),
+            id=cloudevents.derive_event_id(name, cloudevents.build_source_key(topic, 0, due_ms), corrections),
             type=ScheduleFired.__event__.type,
             source=f"/functions/{name}",
             time_ms=due_ms,
         )
         timer = timers.create_timer(
-            publisher.to_record(ScheduleFired(function=name, at_ms=due_ms), attributes), due_ms=due_ms
+            publisher.to_record(ScheduleFired(function=name, at_ms=due_ms), attributes), due_ms=due_ms, set_ms=after_ms
         )
         timer.headers.append((CADENCE, str(every).encode()))
-        return timer
+        return msgspec.structs.replace(timer, corrections=corrections)

@@ -223,7 +223,7 @@ class Worker:
             function, process.clock, self._fetcher.partitions, self._committer, self.counters
         )
         self._expiry_service = ExpiryService(
-            function, process.clock, self._fetcher.partitions, self._committer, self._on_expiry_step
+            function, process, self._fetcher.partitions, self._committer, self._on_expiry_step
         )
         self._copartitioning = Copartitioning(function, bus, self.topics)
         self._outputs = OutputValidator(self._copartitioning, settings.result_bytes_max)

@@ -113,7 +113,7 @@ class System:
 @contextlib.asynccontextmanager
 async def running(data_dir: Path, store: Path, clock: ShiftedClock) -> AsyncIterator[System]:
     quick = BusSettings(housekeeping_s=0.02, dirty_age_max_ms=0)
-    async with EmbeddedBus(data_dir / "bus", clock=clocks.SystemClock(), settings=quick) as bus:
+    async with EmbeddedBus(data_dir / "bus", clock=clock, settings=quick) as bus:
         system = System(Process(name="test", data_dir=data_dir, registry=REGISTRY, bus=bus, clock=clock), clock, store)
         try:
             yield system
@@ -219,6 +219,8 @@ async def test_compaction_and_retention_between_two_points_keep_the_offsets(syst
     await system.step()
     await system.bus.publish([NewRecord(KEYS.name, b"2", key=b"b"), NewRecord(KEYS.name, b"1", key=b"c")])
     await system.bus.publish([NewRecord(ORDERS.topic, b"expired", timestamp_ms=1)])
+    system.process.clock_guard.confirm()
+    system.clock.ahead_s += BusSettings().catch_up_s
 
     async def is_cleaned() -> bool:
         return len(await records(system.bus, KEYS.name)) == 3 and await system.bus.offsets(ORDERS) == (1, 1)

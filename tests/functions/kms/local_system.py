@@ -235,6 +235,7 @@ async def running_system(
     async with buses.open_bus(place, None if place.is_kafka else clock) as bus:
         await bus.create_topics(catalog.topics)
         process = Process(name="test", data_dir=place.data_dir, registry=catalog.registry, bus=bus, clock=clock)
+        process.clock_guard.observe()
         app = create_app(process, (LAMBDA, *capabilities), url, functions=user_functions)
         server = _Server(
             uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, timeout_graceful_shutdown=2)

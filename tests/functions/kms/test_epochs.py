@@ -137,28 +137,28 @@ async def _is_rewrapped(system: System, epoch: int) -> bool:
 
 
 def _rotation_state(**changes: Any) -> epochs.RotationState:
-    return epochs.RotationState(-1, 0, 0, NOW_MS)._replace(**changes)
+    state = epochs.RotationState(0, 0, NOW_MS, 0)._replace(**changes)
+    return state._replace(cutoff_ms=state.now_ms - epochs.GRACE_MS)
 
 
 def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
     """None starts while an earlier one lives, none ends within the grace."""
     root, clear, new_key = file_format.new(os.urandom), PlaintextHeader(), bytes(32)
     assert epochs.compute_next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
-    for reason in ({"deleted_ms": 5}, {"deleted_ms": 0}, {"lost_epoch": 1}):
-        started, after = epochs.compute_next_rotation_step(root, clear, _rotation_state(**reason), new_key)
-        assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
+    started, after = epochs.compute_next_rotation_step(root, clear, _rotation_state(lost_epoch=1), new_key)
+    assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
     for early in (
-        _rotation_state(deleted_ms=5),
-        _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS - 1),
+        _rotation_state(lost_epoch=1),
+        _rotation_state(lost_epoch=2, now_ms=NOW_MS + epochs.GRACE_MS - 1),
     ):
         assert epochs.compute_next_rotation_step(started, after, early, b"") == (started, after)
-    later = _rotation_state(deleted_ms=NOW_MS, now_ms=NOW_MS + epochs.GRACE_MS)
+    later = _rotation_state(lost_epoch=2, now_ms=NOW_MS + epochs.GRACE_MS)
     assert epochs.compute_next_rotation_step(started, after, later._replace(stale=1), b"") == (started, after)
     alone, end = epochs.compute_next_rotation_step(started, after, later, b"")
     assert (alone.epochs, end.shredded_ms) == ({2: new_key}, later.now_ms)
     assert epochs.compute_next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
     assert epochs.compute_next_rotation_step(
-        alone, end, later._replace(deleted_ms=NOW_MS - 1, lost_epoch=1), new_key
+        alone, end, later._replace(lost_epoch=1), new_key
     ) == (
         alone,
         end,
@@ -187,7 +187,7 @@ def test_material_is_rewrapped_once_and_undecryptable_material_is_skipped() -> N
 async def test_two_processes_start_only_one_epoch(tmp_path: Path) -> None:
     root_key.ensure(tmp_path)
     root, kms = root_key.open_root(tmp_path), Kms()
-    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS))
+    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, DOMAIN.epoch))
     domain = file_format.DomainKeys(root.epochs[1], root.id)
     headers = await asyncio.gather(*(epochs.advance_rotation(tmp_path, kms.store, domain, NOW_MS) for _ in range(2)))
     assert [header.epoch for header in headers] == [2, 2]

@@ -55,6 +55,20 @@ def recording_caller(checks: list[Any], verdict: document.Verdict = ALLOWED) -> 
     return dataclasses.replace(caller("r"), permits=permits)
 
 
+@dataclasses.dataclass
+class SteadyClock:
+    """The guard of a clock that was always right."""
+
+    now_ms: int
+    id: str = "steady"
+
+    def compute_cutoff_ms(self, age_ms: int) -> int:
+        return self.now_ms - age_ms
+
+    def compute_certain_now_ms(self) -> int:
+        return self.now_ms
+
+
 class Kms:
     """The operations over one ring, with hands on the clock."""
 
@@ -68,7 +82,7 @@ class Kms:
     def service(self) -> OperationContext:
         cache = self.decision_cache.sync_to_version(self.store.changes)
         return OperationContext(
-            self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), decision_cache=cache
+            self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), SteadyClock(self.now_ms), decision_cache=cache
         )
 
     def call(self, principal: Caller, operation: str, parameters: Mapping[str, Any]) -> Call:

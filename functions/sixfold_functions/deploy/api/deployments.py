@@ -266,7 +266,7 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
     group = request.catalog.groups.get(deployment.group_id)
     settings = to_members(group) if group else {}
     others = history.list_newest_first(deployment.group_id)
-    earlier = [other for other in others if other.created_at_ms < deployment.created_at_ms]
+    earlier = [other for other in others if other.number < deployment.number]
     options, has_ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
     style = replace(group.style, deployment_type="IN_PLACE") if group else DeploymentStyle()
     info = {
@@ -368,11 +368,17 @@ async def _list(request: Request) -> Result:
         [] if parameters.get("externalId") else (await client.read_history(request.process)).list_newest_first(group_id)
     )
     items = (
-        (f"{10**15 - deployment.created_at_ms:015d}/{deployment.deployment_id}", deployment.deployment_id)
+        (_build_sort_key(deployment, is_one_group=bool(group_id)), deployment.deployment_id)
         for deployment in deployments
         if start_ms <= deployment.created_at_ms <= end_ms and (not statuses or deployment.status in statuses)
     )
     return request.build_page("deployments", items)
+
+
+def _build_sort_key(deployment: DeploymentChanged, *, is_one_group: bool) -> str:
+    """Returns a key that sorts the newest deployment first. Only deployments of one group have comparable numbers."""
+    position = deployment.number if is_one_group else deployment.created_at_ms
+    return f"{10**15 - position:015d}/{deployment.deployment_id}"
 
 
 # Stopping and continuing.

@@ -139,7 +139,7 @@ async def _read_newest_statuses(call: _ReviewCall) -> tuple[str, list[CommitStat
     await call.authorize(access.PULL)
     commit = await call.resolve_commit()
     commit_statuses = await statuses.read(call.process, call.repositories.get_id(call.name), commit)
-    return commit, sorted(commit_statuses.values(), key=lambda status: -status.at_ms)
+    return commit, list(commit_statuses.values())[::-1]
 
 
 async def _list_statuses(call: _ReviewCall) -> Response:

@@ -40,12 +40,13 @@ class Statuses:
             return
         contexts = self._commits.pop((event.repository_id, event.commit), {})
         self._free_slots -= event.context not in contexts
+        contexts = {name: status for name, status in contexts.items() if name != event.context}
         self._commits[event.repository_id, event.commit] = {**contexts, event.context: event}
         while self._free_slots < 0:
             self._free_slots += len(self._commits.pop(next(iter(self._commits))))
 
     def get_for_commit(self, repository_id: RepositoryId, commit: str) -> Mapping[str, CommitStatusPosted]:
-        """Returns the statuses of a commit, by the name of their check."""
+        """Returns the statuses of a commit, by the name of their check. The newest is last."""
         return self._commits.get((repository_id, commit), {})
 
 

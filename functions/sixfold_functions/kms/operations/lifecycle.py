@@ -21,6 +21,8 @@ DAY_MS = keys.DAY_MS
 WINDOW_DAYS_MIN, WINDOW_DAYS_MAX = 7, 30
 ON_DEMAND_MAX = 25
 """AWS's limit for on-demand rotations per key."""
+MACHINES_MAX = 32
+"""Number of machines for which a key stores the start of its waiting period. The first ones are dropped."""
 AUTOMATIC, ON_DEMAND = "AUTOMATIC", "ON_DEMAND"
 
 
@@ -146,8 +148,30 @@ def schedule_deletion(call: Call) -> Outcome:
         deletion_at_ms = call.service.now_ms + days * DAY_MS
         changed = replace(key, state="PendingDeletion", deletion_at_ms=deletion_at_ms, deletion_days=days)
         result["DeletionDate"] = keys.to_datetime(deletion_at_ms)
+    changed = _start_waiting(call, changed)
     result["KeyState"] = changed.state
     return Outcome(result, arn, (changed,))
+
+
+def _start_waiting(call: Call, key: KeyChanged) -> KeyChanged:
+    """Returns `key` with its waiting period started on this machine, unless it has started already."""
+    clock_id = call.service.clock_guard.id
+    if clock_id in key.pending_since_ms:
+        return key
+    starts = [*key.pending_since_ms.items(), (clock_id, call.service.now_ms)]
+    return replace(key, pending_since_ms=dict(starts[-MACHINES_MAX:]))
+
+
+def _has_waited(call: Call, key: KeyChanged) -> bool:
+    """Whether the DeletionDate has come, and this machine has seen the whole waiting period pass.
+
+    The start that another machine has stored does not count, because its clock may have been behind.
+    """
+    guard = call.service.clock_guard
+    since_ms = key.pending_since_ms.get(guard.id)
+    if since_ms is None or key.deletion_at_ms > call.service.now_ms:
+        return False
+    return since_ms <= guard.compute_cutoff_ms(max(key.deletion_days, WINDOW_DAYS_MIN) * DAY_MS)
 
 
 def cancel_deletion(call: Call) -> Outcome:
@@ -155,17 +179,20 @@ def cancel_deletion(call: Call) -> Outcome:
     key = authorization.get_usable_key(call)
     arn = key_store.format_key_arn(key)
     state = "Disabled" if key_store.has_all_versions(key) else key_store.PENDING_IMPORT
-    return Outcome({"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0),))
+    return Outcome({"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0, pending_since_ms={}),))
 
 
 def find_due_changes(call: Call) -> list[Change]:
     """Returns the changes that are due: automatic rotations, expired imported material, and deletions."""
     now_ms = call.service.now_ms
+    certain_ms = call.service.clock_guard.compute_certain_now_ms()
     changes: list[Change] = []
     for stored in call.region.keys.values():
-        key = key_store.without_expired_material(stored, now_ms)
-        if key.state == "PendingDeletion" and key.deletion_at_ms <= now_ms:
-            changes += [*_remove_dependents(call, key), build_tombstone(key, now_ms)]
+        key = key_store.without_expired_material(stored, certain_ms)
+        if key.state == "PendingDeletion":
+            key = _start_waiting(call, key)
+        if key.state == "PendingDeletion" and _has_waited(call, key):
+            changes += [*_remove_dependents(call, key), build_tombstone(key, now_ms, call.service.domain.epoch)]
         elif key.multi_region == multi_region.REPLICA:
             changes += [key] if key is not stored else []
         elif key.state == "Enabled" and key.rotation_days and key.rotates_at_ms <= now_ms:
@@ -192,8 +219,8 @@ def _remove_dependents(call: Call, key: KeyChanged) -> list[Change]:
     ]
 
 
-def build_tombstone(key: KeyChanged, now_ms: int) -> KeyChanged:
-    """Returns what remains of a deleted key: its id and the time of the deletion."""
+def build_tombstone(key: KeyChanged, now_ms: int, epoch: int) -> KeyChanged:
+    """Returns what remains of a deleted key: its id, and the time and the epoch of the deletion."""
     return KeyChanged(
         entry=key.entry,
         key_id=key.key_id,
@@ -204,4 +231,5 @@ def build_tombstone(key: KeyChanged, now_ms: int) -> KeyChanged:
         state=key_store.DELETED,
         region=key.region,
         deletion_at_ms=now_ms,
+        deleted_epoch=max([epoch, *map(key_store.parse_epoch, key.versions.values())]),
     )

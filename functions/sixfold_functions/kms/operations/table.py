@@ -113,4 +113,5 @@ def run(call: Call) -> Outcome:
             "UnsupportedOperationException",
             "Recipient is not supported, because there are no attested enclaves. Remove it",
         )
-    return OPERATIONS[call.operation].run(call)
+    operation = OPERATIONS[call.operation]
+    return operation.run(call._replace(is_mutating=True) if operation.changes else call)

@@ -47,14 +47,15 @@ async def prune(process: Process, database: DatabaseDefined) -> None:
     """
     backup, retention_ms = volumes.Backup(process, database.volume), database.retention_days * DAY_MS
     now_ms = (await backup.window()).latest_ms
+    since_ms = min(now_ms - retention_ms, process.clock_guard.compute_cutoff_ms(retention_ms))
     live = {
         definition.volume
         for definition in (await topics.load_definitions(process.require_bus(), process.registry)).values()
     }
     for clone in await backup.list_clones():
-        if not await _is_needed(process, clone, live, now_ms - retention_ms):
+        if not await _is_needed(process, clone, live, since_ms):
             await backup.release(clone)
     snapshots = await backup.all()
-    for index in find_obsolete([snapshot.committed_ms for snapshot in snapshots], now_ms, retention_ms):
+    for index in find_obsolete([snapshot.committed_ms for snapshot in snapshots], now_ms, now_ms - since_ms):
         with contextlib.suppress(volumes.SnapshotError):  # a clone starts with it
             await backup.delete(snapshots[index].lsn)

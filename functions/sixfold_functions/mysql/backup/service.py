@@ -43,8 +43,9 @@ async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
             last_check = await topics.load_last_check(process, database.volume)
             due_ms = last_check.at_ms if last_check else _read_first_start_ms(process, database)
             due_ms += 1000 * (min(interval_s, RETRY_S) if last_check and last_check.error else interval_s)
-            if (remaining_ms := due_ms - clocks.now_ms(clock)) > 0:
-                wait_s = min(remaining_ms / 1000, interval_s)
+            remaining_s = (due_ms - clocks.now_ms(clock)) / 1000
+            if 0 < remaining_s <= interval_s + RETRY_S:  # if it is further away, the clock was set back
+                wait_s = min(remaining_s, wait_s)
             else:
                 await _check(process, database, last_check)
         except (SixfoldError, OSError) as error:
@@ -77,7 +78,7 @@ async def _check(process: Process, database: DatabaseDefined, last_check: Databa
     backup = volumes.Backup(process, database.volume)
     if database.external and not await backup.all():
         return
-    if last_check and not last_check.error and clocks.now_ms(process.clock) - last_check.at_ms < IDLE_MS:
+    if last_check and not last_check.error and 0 <= clocks.now_ms(process.clock) - last_check.at_ms < IDLE_MS:
         end = await snapshots.read_end_position(backup)
         if end and str(end.gtid) == last_check.gtid:
             return

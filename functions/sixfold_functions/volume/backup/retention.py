@@ -36,23 +36,25 @@ class Pruner:
         self._is_stopped = is_stopped
         self._verified: set[Snapshot] = set()
 
-    def prune(self, now_ms: int) -> int:
+    def prune(self, cutoff_ms: int) -> int:
         """Deletes expired records and unusable snapshots. Returns the last LSN that the storage nodes may delete.
 
+        `cutoff_ms` is the time before which the retention has certainly passed, according to the clock guard.
         Records before a snapshot are deleted only after the whole snapshot was read and verified. Raises StoreError,
         ObjectDamagedError and KeyMissingError.
         """
         archive = self._archive
         archive.refresh()
         all_snapshots = self._read_snapshots()
-        self._delete_unusable(all_snapshots, now_ms)
+        window_ms = min(archive.latest_ms - self._retention_ms, cutoff_ms)
+        self._delete_unusable(all_snapshots, window_ms, cutoff_ms + self._retention_ms)
         usable = snapshots.filter_usable(archive, all_snapshots)
         if not usable or not snapshots.is_in_log(archive, usable[0]) or not self._is_intact(usable[0]):
             return 0
-        if (lsn := self._compute_deletable_lsn(all_snapshots)) > archive.start_lsn:
+        if (lsn := self._compute_deletable_lsn(all_snapshots, window_ms)) > archive.start_lsn:
             archive.store.replace(f"{PRUNING}{lsn:020d}", b"")
             archive.refresh()
-            if self._compute_deletable_lsn(self._read_snapshots()) >= lsn:
+            if self._compute_deletable_lsn(self._read_snapshots(), window_ms) >= lsn:
                 archive.mark_log_start(lsn, self._retention_ms)
         self._delete_log()
         return usable[0].first_lsn - 1
@@ -73,9 +75,8 @@ class Pruner:
             self._verified.add(snapshot)
         return True
 
-    def _compute_deletable_lsn(self, all_snapshots: list[Snapshot]) -> int:
+    def _compute_deletable_lsn(self, all_snapshots: list[Snapshot], window_ms: int) -> int:
         archive = self._archive
-        window_ms = archive.latest_ms - self._retention_ms
         bases = _find_base_snapshots(archive, all_snapshots, window_ms)
         if bases is None or 0 in read_clone_bases(archive) or not all(map(self._is_intact, bases)):
             return 0
@@ -96,13 +97,13 @@ class Pruner:
             if name.startswith(PRUNING) or 0 < start_lsn < archive.start_lsn:
                 archive.store.delete(name)
 
-    def _delete_unusable(self, all_snapshots: list[Snapshot], now_ms: int) -> None:
+    def _delete_unusable(self, all_snapshots: list[Snapshot], window_ms: int, now_ms: int) -> None:
         """Deletes the snapshots that neither a clone nor a restore within the retention period can use.
 
         Also deletes the data of snapshot uploads that never finished.
         """
         archive = self._archive
-        numbers = timeline.list_timelines_since(archive.timelines, archive.latest_ms - self._retention_ms)
+        numbers = timeline.list_timelines_since(archive.timelines, window_ms)
         needed = {
             snapshot for number in numbers for snapshot in snapshots.filter_usable(archive, all_snapshots, number)
         }

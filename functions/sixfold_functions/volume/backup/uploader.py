@@ -19,6 +19,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Bus, BusError
+from sixfold.clock_guard import ClockGuard
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
@@ -105,10 +106,13 @@ class BackupMaintenance:
         self._task: asyncio.Task[None] | None = None
         self._log = structlog.get_logger().bind(volume=archive.volume, store=archive.url)
 
-    def start(self, now_ms: int) -> None:
-        """Starts a thread that deletes expired records from the backup and re-encrypts it, unless one is running."""
+    def start(self, cutoff_ms: int) -> None:
+        """Starts a thread that deletes expired records from the backup and re-encrypts it, unless one is running.
+
+        For `cutoff_ms`, see `Pruner.prune`.
+        """
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(asyncio.to_thread(self._run, now_ms))
+            self._task = asyncio.create_task(asyncio.to_thread(self._run, cutoff_ms))
 
     async def stop(self) -> None:
         """Stops the background thread after the backup object that it is working on.
@@ -119,11 +123,11 @@ class BackupMaintenance:
         if self._task is not None:
             await self._task
 
-    def _run(self, now_ms: int) -> None:
+    def _run(self, cutoff_ms: int) -> None:
         self._archive.keyring = self._source.keyring
         try:
             if any(name.startswith((snapshots.MANIFESTS, snapshots.PARTS)) for name in self._source.other_names):
-                lsn = self._pruner.prune(now_ms)
+                lsn = self._pruner.prune(cutoff_ms)
                 self.trimmable = self._archive.timeline, lsn
         except errors.SixfoldError as error:
             self._log.warning("cannot delete old log; retrying later", action="volume.pruning.failed", error=str(error))
@@ -191,10 +195,12 @@ class BackupService:
         *,
         registry: TypeRegistry,
         clock: clocks.Clock,
+        clock_guard: ClockGuard,
         backup_settings: settings.BackupSettings,
     ) -> None:
         self._bus = bus
         self._clock = clock
+        self._clock_guard = clock_guard
         self._archive = archive
         self._settings = backup_settings
         self._node_client = NodeClient(bus, registry=registry, clock=clock, volume=archive.volume)
@@ -246,7 +252,7 @@ class BackupService:
     async def _try_step(self) -> None:
         try:
             if await self.step():
-                self._maintenance.start(clocks.now_ms(self._clock))
+                self._maintenance.start(self._clock_guard.compute_cutoff_ms(self._settings.retention_ms))
         except (
             object_store.StoreError,
             BackupError,
@@ -527,5 +533,5 @@ async def report_progress(bus: Bus, volume: str, url: str, last_lsn: int, *, clo
 def create_service(process: Process, archive: Archive, backup_settings: settings.BackupSettings) -> BackupService:
     """Creates the service that keeps the backup `archive` up to date."""
     return BackupService(
-        process.require_bus(), archive, registry=process.registry, clock=process.clock, backup_settings=backup_settings
+        process.require_bus(), archive, registry=process.registry, clock=process.clock, clock_guard=process.clock_guard, backup_settings=backup_settings
     )

@@ -19,6 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
+from sixfold.clock_guard import ClockGuard
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.bus.reader import read_to_end
@@ -267,7 +268,7 @@ async def run(
 
 
 async def apply_rule(
-    bus: Bus, client: NodeClient, rule: VolumeRetentionSet, *, registry: TypeRegistry, clock: clocks.Clock
+    bus: Bus, client: NodeClient, rule: VolumeRetentionSet, *, registry: TypeRegistry, clock: clocks.Clock, guard: ClockGuard
 ) -> int:
     """Requests the deletion of the records that exceed the age or size limit of `rule`.
 
@@ -279,7 +280,7 @@ async def apply_rule(
     source = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
     first_lsn = 0
     if rule.age_ms:
-        first_lsn = await find_first_lsn_since(client, registry, source, clocks.now_ms(clock) - rule.age_ms)
+        first_lsn = await find_first_lsn_since(client, registry, source, guard.compute_cutoff_ms(rule.age_ms))
     if rule.bytes and source.log_bytes > rule.bytes:
         first_lsn = max(first_lsn, await find_first_lsn_within(client, registry, source, rule.bytes))
     if first_lsn <= source.compacted_lsn + 1:

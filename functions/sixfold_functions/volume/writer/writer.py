@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from sixfold import clock as clocks
+from sixfold.clock_guard import ClockGuard
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged
@@ -57,12 +58,14 @@ class VolumeWriter:
         name: str,
         volume: str = placement.DEFAULT_VOLUME,
         clock: clocks.Clock | None = None,
+        clock_guard: ClockGuard | None = None,
         rng: random.Random | None = None,
         settings: WriterSettings | None = None,
     ) -> None:
         self.volume = volume
         self.name = name
         self.clock = clock or clocks.SystemClock()
+        self._clock_guard = clock_guard or ClockGuard(None, self.clock)
         self.settings = settings or read_writer_settings()
         self.topics = placement.topics(volume)
         self.queue = append_queue.AppendQueue(
@@ -204,7 +207,7 @@ class VolumeWriter:
         await self.members.load()
         await self.channel.__aenter__()
         apply_rule = functools.partial(
-            retention.apply_rule, self.bus, self.client, registry=self.registry, clock=self.clock
+            retention.apply_rule, self.bus, self.client, registry=self.registry, clock=self.clock, guard=self._clock_guard
         )
         retain = retention.run(apply_rule, lambda: self.read_points.rule, volume=self.volume, clock=self.clock)
         self._tasks = [

@@ -25,6 +25,9 @@ class Settings:
 
     housekeeping_s: float = 3.0
     """Seconds between checks of retention and compaction. A check without due work takes microseconds."""
+    catch_up_s: float = 3600.0
+    """After a start or a suspend, records are not deleted by age for this time, so that functions can handle them.
+    For a topic with a shorter retention, it is that retention."""
     tombstone_ms: int = 24 * 3600 * 1000
     """How long a tombstone is kept in a compacted topic; a day, as Kafka's delete.retention.ms."""
     dirty_ratio_min: float = 0.5

@@ -19,6 +19,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.bus.embedded import Settings
+from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
 from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.storage import BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
 
@@ -44,7 +45,7 @@ class BatchRow(msgspec.Struct, frozen=True, gc=False):
 class Compaction:
     """One run of log compaction over one partition, done in short steps. Call `step` until it returns False."""
 
-    def __init__(self, store: Store, partition: int, *, now_ms: int, tombstone_ms: int, batch_bytes_max: int):
+    def __init__(self, store: Store, partition: int, *, tombstones_until_ms: int, batch_bytes_max: int):
         log = store.logs[partition]
         self._store = store
         self.partition = partition
@@ -52,7 +53,7 @@ class Compaction:
         self._newest: dict[bytes, int] = {}
         self._mapped = max(log.clean, log.start)
         self._rewritten = log.start
-        self._tombstones_until_ms = now_ms - tombstone_ms
+        self._tombstones_until_ms = tombstones_until_ms
         self._batch_bytes_max = batch_bytes_max
         self.bytes_left = 0
         """Size of the compacted part so far."""
@@ -176,20 +177,20 @@ BATCHES_PER_STEP = 200
 """Deleting this many batches takes a few milliseconds, for which commits may have to wait."""
 
 
-def is_retention_due(log: PartitionLog, spec: TopicSpec, store: Store, now_ms: int) -> bool:
+def is_retention_due(log: PartitionLog, spec: TopicSpec, store: Store, cutoff_ms: int) -> bool:
     """Whether the oldest batch of a partition exceeds the topic's retention limits and must be deleted now.
 
-    The batch's metadata is cached in `log`, so repeated calls do not read the file.
+    Records before the time `cutoff_ms` have expired. The batch's metadata is cached in `log`, so repeated calls do not read the file.
     """
     if log.start == log.end or spec.cleanup is not Cleanup.DELETE:
         return False
     if log.head is None:
         log.head = _read_first_head(log, store)
-    return log.head is not None and _is_expired(log.head, log, spec, now_ms)
+    return log.head is not None and _is_expired(log.head, log, spec, cutoff_ms)
 
 
-def _is_expired(head: BatchHead, log: PartitionLog, spec: TopicSpec, now_ms: int) -> bool:
-    if spec.retention_ms is not None and head.timestamp_max < now_ms - spec.retention_ms:
+def _is_expired(head: BatchHead, log: PartitionLog, spec: TopicSpec, cutoff_ms: int) -> bool:
+    if head.timestamp_max < cutoff_ms:
         return True
     # As Kafka: delete the oldest batch only if at least `retention_bytes` remain.
     return spec.retention_bytes is not None and log.bytes_total - head.bytes_total >= spec.retention_bytes
@@ -199,20 +200,20 @@ def _read_first_head(log: PartitionLog, store: Store) -> BatchHead | None:
     return next(store.iter_heads(log.id, log.start), None)
 
 
-def expire(log: PartitionLog, spec: TopicSpec, store: Store, now_ms: int) -> bool:
+def expire(log: PartitionLog, spec: TopicSpec, store: Store, cutoff_ms: int) -> bool:
     """Deletes the oldest batches of a partition that exceed the retention limits, at most `BATCHES_PER_STEP`.
 
     Returns whether more must be deleted. Call it inside a transaction.
     """
     start = log.start
     for count, head in enumerate(store.iter_heads(log.id, log.start)):
-        if count == BATCHES_PER_STEP or not _is_expired(head, log, spec, now_ms):
+        if count == BATCHES_PER_STEP or not _is_expired(head, log, spec, cutoff_ms):
             break
         start = head.last_offset + 1
     if start == log.start:
         return False
     store.truncate(log.id, start)
-    return is_retention_due(store.logs[log.id], spec, store, now_ms)
+    return is_retention_due(store.logs[log.id], spec, store, cutoff_ms)
 
 
 def sweep(store: Store) -> bool:
@@ -238,6 +239,8 @@ def sweep(store: Store) -> bool:
 # uncompacted records, reads the file.
 
 _log = structlog.get_logger(__name__)
+_NEVER_MS = -(2**63)
+"""A time before all records."""
 _PAUSE_S = 0.002
 """Pause between two steps, in which requests are served."""
 
@@ -269,6 +272,12 @@ class LogCleaner:
         self._catalog = catalog
         self._settings = settings
         self._clock = clock
+        self._guard = ClockGuard(store.path.parent.parent, clock)  # the log is in `bus` in the data directory
+        self._guard.observe()
+        self._awake_since_s = clock.monotonic()
+        self._suspended_s = self._measure_suspended_s()
+        self._cutoffs_ms: dict[int, int] = {}
+        """Results of `_compute_cutoff_ms` in the current step, by age."""
         self._loop = loop
         self._flush_writes = flush_writes
         self._on_disk_error = on_disk_error
@@ -300,9 +309,10 @@ class LogCleaner:
 
     def _step(self) -> bool:
         """Does one step of retention or compaction, if one is due. Returns whether more may be due."""
-        now_ms = clocks.now_ms(self._clock)
         if self._compaction is not None:
-            return self._compact(self._compaction, now_ms)
+            return self._compact(self._compaction)
+        self._read_clocks()
+        now_ms = clocks.now_ms(self._clock)
         expiring = []
         for log in self._store.logs.values():
             if not log.end:
@@ -310,8 +320,8 @@ class LogCleaner:
             spec = self._catalog.topics[log.topic].spec
             if spec.cleanup is Cleanup.COMPACT:
                 if self._compaction is None and self._is_compaction_due(log, now_ms):
-                    self._compaction = self._start_compaction(log, now_ms)
-            elif is_retention_due(log, spec, self._store, now_ms):
+                    self._compaction = self._start_compaction(log)
+            elif is_retention_due(log, spec, self._store, self._compute_cutoff_ms(spec.retention_ms)):
                 expiring.append((log.id, spec))
         if not (expiring or self._has_trash or self._compaction):
             return False
@@ -320,15 +330,38 @@ class LogCleaner:
             self._flush_writes()
             with self._store.transaction():
                 for partition, spec in expiring[:PARTITIONS_PER_STEP]:
-                    has_more |= expire(self._store.get_for_update(partition), spec, self._store, now_ms)
+                    cutoff_ms = self._compute_cutoff_ms(spec.retention_ms)
+                    has_more |= expire(self._store.get_for_update(partition), spec, self._store, cutoff_ms)
                 self._has_trash = self._has_trash and sweep(self._store)
         return has_more or self._has_trash or len(expiring) > PARTITIONS_PER_STEP
+
+    def _measure_suspended_s(self) -> float:
+        return self._clock.boot_time().seconds - self._clock.monotonic()
+
+    def _read_clocks(self) -> None:
+        """Notices a step of the clock, and the end of a suspend."""
+        self._guard.observe()
+        self._cutoffs_ms.clear()
+        suspended_s = self._measure_suspended_s()
+        if (suspended_s - self._suspended_s) * 1000 > TOLERANCE_MS:
+            self._awake_since_s = self._clock.monotonic()
+        self._suspended_s = suspended_s
+
+    def _compute_cutoff_ms(self, age_ms: int | None) -> int:
+        """Returns the time before which records with the retention `age_ms` may be deleted."""
+        if age_ms is None:
+            return _NEVER_MS
+        if age_ms not in self._cutoffs_ms:
+            awake_s = self._clock.monotonic() - self._awake_since_s
+            has_caught_up = awake_s >= min(self._settings.catch_up_s, age_ms / 1000)
+            self._cutoffs_ms[age_ms] = self._guard.compute_cutoff_ms(age_ms) if has_caught_up else _NEVER_MS
+        return self._cutoffs_ms[age_ms]
 
     def _is_compaction_due(self, log: PartitionLog, now_ms: int) -> bool:
         if log.clean >= log.end:
             return False
-        if log.dirty_since_ms == 0:
-            log.dirty_since_ms = now_ms  # left by an earlier owner; count from now
+        if not 0 < log.dirty_since_ms <= now_ms:
+            log.dirty_since_ms = now_ms  # left by an earlier owner, or the clock was set back; count from now
         clean = self._clean_bytes.get(log.id)
         if clean is None:
             clean = self._clean_bytes[log.id] = self._store.count_bytes_between(log.id, log.start, log.clean)
@@ -336,16 +369,15 @@ class LogCleaner:
         is_old = now_ms - log.dirty_since_ms >= self._settings.dirty_age_max_ms
         return is_old or dirty >= self._settings.dirty_ratio_min * (clean + dirty)
 
-    def _start_compaction(self, log: PartitionLog, now_ms: int) -> Compaction:
+    def _start_compaction(self, log: PartitionLog) -> Compaction:
         return Compaction(
             self._store,
             log.id,
-            now_ms=now_ms,
-            tombstone_ms=self._settings.tombstone_ms,
+            tombstones_until_ms=self._compute_cutoff_ms(self._settings.tombstone_ms),
             batch_bytes_max=self._settings.batch_bytes_max,
         )
 
-    def _compact(self, compaction: Compaction, now_ms: int) -> bool:
+    def _compact(self, compaction: Compaction) -> bool:
         self._flush_writes()
         if not compaction.step():
             self._clean_bytes[compaction.partition] = compaction.bytes_left

@@ -27,6 +27,7 @@ _T = TypeVar("_T")
 
 METADATA_PROPAGATION_S = 0.5
 """How long to retry if a broker does not know a topic: brokers learn of a new topic one after another."""
+_SETTING_POLL_S = 0.02
 TOPIC_CHANGE_TIMEOUT_S = 15.0
 """How long a new topic may take to get leaders, and a deleted one to disappear."""
 POLL_INTERVAL_S = 0.02
@@ -478,30 +479,56 @@ async def _configure(admin: TopicAdmin, spec: TopicSpec, settings: KafkaSettings
 
     Kafka's AlterConfigs request replaces all settings, so the unchanged ones are sent, too.
     """
-    resource = ConfigResource(ConfigResourceType.TOPIC, spec.name)
-    entries: dict[str, str] = {}
-    overrides: dict[str, str] = {}
-    for response in await admin.call("reading topic settings", lambda client: client.describe_configs([resource])):
-        for code, message, _, _, config_entries in response.resources:
-            _check(spec.name, code, message)
-            entries |= {entry[0]: entry[1] for entry in config_entries}
-            overrides |= {entry[0]: entry[1] for entry in config_entries if _is_topic_override(response, entry)}
+    entries, overrides = await _describe_settings(admin, spec.name)
     before = topic_config.to_configs(topic_config.to_spec(spec.name, spec.partitions, 1, entries), settings)
     after = topic_config.to_configs(spec, settings)
     retained = {name: value for name, value in overrides.items() if name in after or name not in before}
     changes = {name: value for name, value in after.items() if before.get(name) != value}
-    changed_resource = ConfigResource(ConfigResourceType.TOPIC, spec.name, configs={**retained, **changes})
-    for response in await admin.call(
-        "changing topic settings", lambda client: client.alter_configs([changed_resource])
-    ):
-        for code, message, *_ in response.resources:
-            _check(spec.name, code, message)
+    await _replace_settings(admin, spec.name, {**retained, **changes})
 
 
 def _check(topic: str, code: int, message: str | None) -> None:
     """Raises UsageError if `code`, the Kafka error code of a request about the topic's settings, is not 0."""
     if code:
         raise errors.UsageError(f"cannot change topic {topic!r}: {message or kafka.for_code(code).__name__}")
+
+
+async def override_setting(admin: TopicAdmin, topic: str, name: str, value: str | None, clock: clocks.Clock) -> str | None:
+    """Sets one Kafka setting of a topic, and returns its previous override. None stands for the broker's default.
+
+    Returns when a broker reports the change. Does nothing if the broker does not know the setting.
+    """
+    entries, overrides = await _describe_settings(admin, topic)
+    previous = overrides.pop(name, None)
+    if name not in entries or value == previous:
+        return previous
+    await _replace_settings(admin, topic, overrides if value is None else {**overrides, name: value})
+    deadline_s = clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
+    while (await _describe_settings(admin, topic))[1].get(name) != value:
+        if clock.monotonic() > deadline_s:
+            raise BusUnavailableError(f"topic {topic!r} did not get the new value of {name} in time; try again")
+        await clock.sleep(_SETTING_POLL_S)
+    return previous
+
+
+async def _describe_settings(admin: TopicAdmin, topic: str) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns all Kafka settings of a topic, and those that were set for this topic."""
+    resource = ConfigResource(ConfigResourceType.TOPIC, topic)
+    entries: dict[str, str] = {}
+    overrides: dict[str, str] = {}
+    for response in await admin.call("reading topic settings", lambda client: client.describe_configs([resource])):
+        for code, message, _, _, config_entries in response.resources:
+            _check(topic, code, message)
+            entries |= {entry[0]: entry[1] for entry in config_entries}
+            overrides |= {entry[0]: entry[1] for entry in config_entries if _is_topic_override(response, entry)}
+    return entries, overrides
+
+
+async def _replace_settings(admin: TopicAdmin, topic: str, overrides: dict[str, str]) -> None:
+    resource = ConfigResource(ConfigResourceType.TOPIC, topic, configs=overrides)
+    for response in await admin.call("changing topic settings", lambda client: client.alter_configs([resource])):
+        for code, message, *_ in response.resources:
+            _check(topic, code, message)
 
 
 def _is_topic_override(response: Any, entry: Any) -> bool:

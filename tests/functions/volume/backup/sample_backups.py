@@ -11,6 +11,7 @@ from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.functions.volume.sample_events import E1
 from tests.support.object_store import MemoryStore
 
+from sixfold.clock_guard import ClockGuard
 from sixfold import clock as clocks
 from sixfold.files import object_store
 from sixfold_functions.volume import settings
@@ -90,8 +91,10 @@ async def read(owner: Snapshots, lsn: int) -> bytes:
 def create_service(volume: InProcessVolume, backup: archive.Archive) -> uploader.BackupService:
     """One that hardly waits."""
     backup_settings = settings.BackupSettings(every_s=0.05, empty_every_s=0.05, compact_every_s=0.3, retention_days=1)
+    guard = ClockGuard(None, clocks.SystemClock())
+    guard.confirm()
     return uploader.BackupService(
-        volume.bus, backup, registry=volume.registry, clock=clocks.SystemClock(), backup_settings=backup_settings
+        volume.bus, backup, registry=volume.registry, clock=clocks.SystemClock(), clock_guard=guard, backup_settings=backup_settings
     )
 
 

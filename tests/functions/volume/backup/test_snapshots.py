@@ -200,7 +200,7 @@ def test_the_store_deletes_only_unneeded_log(
     change(build_backup(store, 24, 44))
     is_damaged = bool(verify.verify(open_archive(store)).findings)
     with pytest.raises(ObjectDamagedError) if is_damaged else contextlib.nullcontext():
-        retention.Pruner(open_archive(store), window_s * 1000).prune(START_MS)
+        retention.Pruner(open_archive(store), window_s * 1000).prune(START_MS + DAY_MS)
     backup = open_archive(store)
     assert (backup.start_lsn, min(backup_object.first_lsn for backup_object in backup.stored)) == (
         start_lsn,
@@ -212,7 +212,7 @@ def test_the_store_deletes_only_unneeded_log(
 
 def test_the_snapshot_that_stands_for_deleted_log_stays_while_the_window_needs_it() -> None:
     backup = build_backup(MemoryStore(), 24, 44)
-    retention.Pruner(backup, 10_000).prune(START_MS)
+    retention.Pruner(backup, 10_000).prune(START_MS + DAY_MS)
     with pytest.raises(restore.RestoreError, match="earliest restorable time is 2025-11-24T16:00:11Z"):
         restore.find_origin(backup, START_MS + 10_999, volume="again")
     with pytest.raises(SnapshotError, match="the log before it is deleted"):

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import waiting
 
+from sixfold.clock_guard import ClockGuard
 from sixfold import clock as clocks
 from sixfold.bus import embedded
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
@@ -110,12 +111,13 @@ def test_partitions_with_the_same_number_go_to_one_subscriber_and_stay_there(
 
 
 CLOCK = clocks.SystemClock()
-QUICK = embedded.Settings(housekeeping_s=0.02, tombstone_ms=0, dirty_age_max_ms=50)
+QUICK = embedded.Settings(housekeeping_s=0.02, catch_up_s=0, tombstone_ms=0, dirty_age_max_ms=50)
 PARTITION = TopicPartition("t", 0)
 
 
 async def test_offsets_continue_after_all_records_were_deleted(directory: Path) -> None:
     async with EmbeddedBus(directory, clock=CLOCK, settings=QUICK) as bus:
+        ClockGuard(directory.parent, CLOCK).confirm()
         await bus.create_topics([TopicSpec(name="t", partitions=1, retention_ms=1000)])
         await bus.publish([NewRecord("t", b"old", timestamp_ms=1) for _ in range(5)])
         await waiting.wait_until_equal(lambda: bus.offsets(PARTITION), (5, 5))
@@ -141,7 +143,7 @@ def test_compaction_keeps_the_newest_record_of_each_key_and_all_offsets(tmp_path
                 base = _append(store, partition, records)
                 written.update(enumerate(records, base))
             fold = {key: (offset, value) for offset, (key, value) in written.items()}
-            compaction = log_cleaner.Compaction(store, partition, now_ms=10**15, tombstone_ms=0, batch_bytes_max=2000)
+            compaction = log_cleaner.Compaction(store, partition, tombstones_until_ms=10**15, batch_bytes_max=2000)
             while compaction.step():  # after every step a reader finds each key's newest value
                 newest = dict(_read_remaining(store, partition).values())
                 assert {key: value for key, value in newest.items() if value is not None} == {
@@ -203,11 +205,13 @@ def test_an_expired_revocation_grants_the_offset_of_an_accepted_commit(tmp_path:
 
 
 def test_retention_continues_while_the_disk_is_too_full_for_compaction(tmp_path: Path) -> None:
-    with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as store:
+    ClockGuard(tmp_path, CLOCK).confirm()
+    (tmp_path / "bus").mkdir()
+    with contextlib.closing(storage.Store(tmp_path / "bus", SETTINGS, CLOCK)) as store:
         (topics := TopicCatalog(store)).create([TopicSpec(name="t", partitions=1, retention_ms=1000)])
         _append(store, 1, [(b"k", b"old")])
         calls = {"flush_writes": mock.Mock(), "on_disk_error": mock.Mock()}
-        cleaner = log_cleaner.LogCleaner(store, topics, SETTINGS, CLOCK, mock.Mock(), initial_delay_s=0, **calls)
+        cleaner = log_cleaner.LogCleaner(store, topics, QUICK, CLOCK, mock.Mock(), initial_delay_s=0, **calls)
         cleaner._compaction = mock.Mock(**{"step.side_effect": apsw.FullError})
         for _ in range(2):
             cleaner._on_timer()

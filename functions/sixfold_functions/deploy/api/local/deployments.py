@@ -74,7 +74,7 @@ async def roll_back(request: Request, *, deployment_id: str) -> DeploymentChange
         deployment
         for deployment in history.list_newest_first(bad.group_id)
         if deployment.status == model.SUCCEEDED
-        and deployment.created_at_ms <= bad.created_at_ms
+        and deployment.number <= bad.number
         and deployment.artifact != bad.artifact
     ]
     if group is None or not good:

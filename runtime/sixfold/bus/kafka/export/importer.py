@@ -24,6 +24,7 @@ import msgspec
 from aiokafka import errors as kafka
 from aiokafka.protocol.commit import OffsetCommitRequest
 
+from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import changes
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
@@ -44,6 +45,8 @@ FILLERS_MAX = 5_000_000
 TRANSACTION_TIMEOUT_S = 600.0
 """Brokers allow 15 minutes by default."""
 POLL_INTERVAL_S = 0.005
+AHEAD_SETTING = "message.timestamp.after.max.ms"
+"""Kafka 4 rejects records that are further ahead of its clock. It is lifted while such records are written."""
 
 _OffsetEntry = tuple[int, record_batch.Entry]
 """A record with its offset."""
@@ -74,6 +77,8 @@ class KafkaImporter:
         self._partitions: dict[tuple[str, int], _Partition] = {}
         self._commits: dict[tuple[str, str, int], changes.Commit] = {}
         self._payload_bytes_max = 0
+        self._newest_ms: dict[str, int] = {}
+        """The highest timestamp of each topic, by its id."""
 
     def apply(self, page: changes.Page) -> None:
         if page.topic_ids is not None:
@@ -84,6 +89,9 @@ class KafkaImporter:
             partition.end = max(partition.end, batch.last_offset + 1)
             partition.batches.extend((batch.base_offset, self._file.tell(), self._file.write(batch.payload)))
             self._payload_bytes_max = max(self._payload_bytes_max, len(batch.payload))
+            entries = record_batch.decode_entries(batch.payload, batch.base_offset)
+            newest_ms = max((timestamp_ms for _, (_, _, timestamp_ms, _) in entries), default=0)
+            self._newest_ms[batch.topic_id] = max(self._newest_ms.get(batch.topic_id, 0), newest_ms)
         self._commits.update({(commit.group, commit.topic_id, commit.partition): commit for commit in page.commits})
 
     def finish(self, progress: Callable[[str], None]) -> None:
@@ -106,12 +114,25 @@ class KafkaImporter:
                 )
                 for topic in self._topics.values()
             }
+            limits = await self._allow_future_timestamps(context)
             await self._write_partitions(context, sources, progress)
             progress("the offsets of groups")
             await self._commit_offsets(context)
             progress("the settings of topics")
             for spec in specs.values():
                 await bus.alter_topic(spec)
+            for name, limit in limits.items():
+                await admin.override_setting(context.admin, name, AHEAD_SETTING, limit, context.clock)
+
+    async def _allow_future_timestamps(self, context: ClientContext) -> dict[str, str | None]:
+        """Lifts Kafka's limit for each topic with a record from the future. Returns the previous limits by topic."""
+        now_ms = clocks.now_ms(context.clock)
+        names = [topic.spec.name for topic in self._topics.values() if self._newest_ms.get(topic.id, 0) > now_ms]
+        unlimited = str(2**63 - 1)
+        return {
+            name: await admin.override_setting(context.admin, name, AHEAD_SETTING, unlimited, context.clock)
+            for name in names
+        }
 
     async def _create_topics(self, bus: KafkaBus, context: ClientContext) -> dict[str, TopicSpec]:
         """Creates the topics, with retention and compaction turned off. Returns their settings for after the import."""

@@ -1,0 +1,349 @@
+"""Random steps of the clock, suspends, reboots and restarts, against a model that knows the true time.
+
+Each scenario checks after every disturbance that nothing was destroyed early and that the order is right. In the end,
+time passes undisturbed, and everything that is due must have happened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.functions.backup import test_backup
+from tests.functions.deploy.rollout_driver import World
+from tests.functions.kms.local_system import CAPABILITIES
+
+from sixfold import Context, function
+from sixfold import clock as clocks
+from sixfold.bus import Cleanup, NewRecord, TopicPartition, TopicSpec
+from sixfold.catalog import Catalog
+from sixfold.clock_guard import ClockGuard
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold.testing import Harness, ManualClock, simulation
+from sixfold_events import Event
+from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_events.types.kms import KeyChanged, KeyRequested
+from sixfold_events.types.system import ScheduleFired
+from sixfold_functions.backup import service as backup_service
+from sixfold_functions.deploy.client import History
+from sixfold_functions.kms import engine as engines
+from sixfold_functions.kms import key_store, signed_requests
+from sixfold_functions.root_key.vault import Vault
+
+HOUR_S = 3600
+DAY_S = 24 * HOUR_S
+DURATIONS_S = (120, HOUR_S, DAY_S, 3 * DAY_S, 8 * DAY_S, 40 * DAY_S)
+ROUNDS = 8
+
+
+class Machine:
+    """A machine whose clock is disturbed at random."""
+
+    def __init__(self, seed: int, data_dir: Path) -> None:
+        self.rng = random.Random(seed)
+        self.data_dir = data_dir
+        self.clock = ManualClock()
+        self.true_s = 0.0
+        self.error_s = 0.0
+        """How far the clock is ahead."""
+        self.log: list[str] = []
+
+    def advance(self, seconds: float) -> None:
+        self.clock.advance(seconds)
+        self.true_s += seconds
+
+    def disturb(self, *, is_running: bool = False) -> None:
+        kind = self.rng.choice(["advance", "suspend", "step", "step", "correct", *([] if is_running else ["reboot"])])
+        seconds: float = self.rng.choice(DURATIONS_S)
+        if kind in ("step", "correct"):
+            seconds = -self.error_s if kind == "correct" else seconds * self.rng.choice((1, -1))
+            self.clock.step(seconds)
+            self.error_s += seconds
+        else:
+            getattr(self.clock, kind)(seconds)
+            self.true_s += seconds
+        self.log.append(f"{kind} {seconds / DAY_S:g} d")
+
+    async def restart_repeatedly(self) -> AsyncIterator[int]:
+        """Yields for each run of the system, and disturbs the clock between the runs."""
+        for number in range(ROUNDS):
+            yield number
+            self.log.append("stop")
+            for _ in range(self.rng.randint(0, 2)):
+                self.disturb()
+            self.log.append("start")
+
+    @contextlib.asynccontextmanager
+    async def run_process(self) -> AsyncIterator[Process]:
+        catalog = Catalog(CAPABILITIES)
+        async with simulation.open_bus(self.data_dir, self.clock) as bus:
+            await bus.create_topics([spec for spec in catalog.topics if spec.cleanup is Cleanup.COMPACT])
+            process = Process(name="test", data_dir=self.data_dir, registry=catalog.registry, bus=bus, clock=self.clock)
+            try:
+                yield process
+            finally:
+                await process.resources.close()
+
+
+async def check_guard(machine: Machine) -> None:
+    stamps: list[tuple[int, float]] = []
+    async for _ in machine.restart_repeatedly():
+        guard = ClockGuard(machine.data_dir, machine.clock)
+        for _ in range(20):
+            guard.observe()
+            stamps.append((clocks.now_ms(machine.clock), machine.true_s))
+            machine.disturb(is_running=True)
+            age_s = machine.rng.choice(DURATIONS_S)
+            cutoff_ms = guard.compute_cutoff_ms(age_s * 1000)
+            assert all(machine.true_s - true_s >= age_s for stamp_ms, true_s in stamps if stamp_ms <= cutoff_ms)
+    guard.observe()
+    machine.advance(DAY_S)
+    assert guard.compute_cutoff_ms(DAY_S * 1000) == clocks.now_ms(machine.clock) - DAY_S * 1000
+    assert guard.find_recent_step() is None
+
+
+async def _call_kms(process: Process, operation: str, **parameters: Any) -> Any:
+    engine = await process.resources.get(engines.open_engine)
+    request = KeyRequested(
+        request_id="1",
+        partition_key="",
+        operation=operation,
+        access_key_id="",
+        session_token="",
+        signed_at_ms=0,
+        signature=b"",
+    )
+    await engine.catch_up(0.0)
+    outcome = await engine.perform(request, parameters, engine.build_caller(engine.create_operator_session("test")))
+    await Publisher(process.require_bus(), source="/test", clock=process.clock).publish(*outcome.changes)
+    await engine.catch_up(0.0)
+    return outcome.result
+
+
+async def _maintain_keys(process: Process) -> dict[str, KeyChanged]:
+    await _call_kms(process, signed_requests.MAINTENANCE)
+    engine = await process.resources.get(engines.open_engine)
+    await engine.rotate_domain_key()
+    return {key.key_id: key for key in engine.key_store.iter_keys()}
+
+
+async def _schedule_key_deletion(process: Process) -> str:
+    key_id: str = (await _call_kms(process, "CreateKey"))["KeyMetadata"]["KeyId"]
+    await _call_kms(process, "ScheduleKeyDeletion", KeyId=key_id, PendingWindowInDays=7)
+    return key_id
+
+
+async def check_key_deletion(machine: Machine) -> None:
+    scheduled_s: dict[str, float] = {}
+    async for _ in machine.restart_repeatedly():
+        async with machine.run_process() as process:
+            scheduled_s[await _schedule_key_deletion(process)] = machine.true_s
+            machine.disturb(is_running=True)
+            deleted = scheduled_s.keys() - await _maintain_keys(process)
+            assert all(machine.true_s - scheduled_s[key_id] >= 7 * DAY_S for key_id in deleted), "deleted early"
+    async with machine.run_process() as process:
+        await _maintain_keys(process)
+        machine.advance(1000 * DAY_S)
+        assert not await _maintain_keys(process)
+
+
+async def check_domain_keys(machine: Machine) -> None:
+    """After each deletion, the domain key that encrypted the material is destroyed in a few runs of the maintenance."""
+    async for number in machine.restart_repeatedly():
+        if number % 3:
+            continue
+        async with machine.run_process() as process:
+            key_id = await _schedule_key_deletion(process)
+            key = (await _maintain_keys(process))[key_id]
+            epoch = key_store.parse_epoch(key.versions[key.current_version])
+            machine.advance(7 * DAY_S)
+            for _ in range(4):
+                await _maintain_keys(process)
+                machine.advance(HOUR_S)
+            domain = Vault(machine.data_dir, machine.clock).get_domain_keys()
+            assert epoch not in (domain.epoch, *domain.older), "the domain key of a deleted key remains"
+            machine.advance(HOUR_S)
+            machine.clock.step(-machine.rng.choice(DURATIONS_S))
+
+
+async def check_log_retention(machine: Machine) -> None:
+    events, table = TopicPartition("events", 0), TopicPartition("table", 0)
+    specs = [
+        TopicSpec(name=events.topic, partitions=1, retention_ms=7 * DAY_S * 1000),
+        TopicSpec(name=table.topic, partitions=1, cleanup=Cleanup.COMPACT),
+    ]
+    published_s: list[float] = []
+    start = 0
+    async for number in machine.restart_repeatedly():
+        async with simulation.open_bus(machine.data_dir, machine.clock) as bus:
+            await bus.create_topics(specs)
+            await asyncio.sleep(15)
+            assert (await bus.offsets(events)).start == start, "functions had no time to catch up"
+            tombstone = NewRecord(table.topic, None, key=b"%d" % number)
+            await bus.publish([NewRecord(events.topic, b""), tombstone])
+            published_s.append(machine.true_s)
+            for _ in range(2):
+                machine.disturb(is_running=True)
+                await bus.publish([NewRecord(table.topic, bytes(1000), key=b"other")])
+                await asyncio.sleep(5)
+            start = (await bus.offsets(events)).start
+            assert all(machine.true_s - at_s >= 7 * DAY_S for at_s in published_s[:start]), "event deleted early"
+            keys = {record.key for record in await test_backup.records(bus, table.topic)}
+            young = {b"%d" % index for index, at_s in enumerate(published_s) if machine.true_s - at_s < DAY_S}
+            assert young <= keys, "tombstone deleted early"
+    async with simulation.open_bus(machine.data_dir, machine.clock) as bus:
+        await asyncio.sleep(15)
+        machine.advance(1000 * DAY_S)
+        await asyncio.sleep(5)
+        assert (await bus.offsets(events)).start == ROUNDS
+
+
+class Noted(Event, topic="clock.notes", key="name"):
+    name: str
+
+
+class Reminded(Event, topic="clock.reminders", key="name"):
+    name: str
+
+
+async def _pass_seconds(machine: Machine, seconds: int) -> None:
+    for _ in range(seconds):
+        machine.advance(1)
+        await asyncio.sleep(0.05)
+
+
+def _open_harness(machine: Machine, tested: AnyFunction) -> Harness:
+    return Harness(tested, data_dir=machine.data_dir, clock=machine.clock)
+
+
+async def check_schedule(machine: Machine) -> None:
+    ticks: list[int] = []
+
+    @function(name="clock.tick", every=datetime.timedelta(seconds=5))
+    async def tick(event: ScheduleFired, ctx: Context) -> None:
+        ticks.append(event.at_ms)
+
+    async for _ in machine.restart_repeatedly():
+        async with _open_harness(machine, tick) as harness:
+            await harness.until_idle()
+            for _ in range(2):
+                ticks.clear()
+                await _pass_seconds(machine, 14)
+                assert 2 <= len(ticks) <= 4, "ticks are missing"
+                machine.disturb(is_running=True)
+
+
+async def check_timers(machine: Machine) -> None:
+    @function(name="clock.remind", on=Noted, emits=Reminded)
+    async def remind(event: Noted, ctx: Context) -> None:
+        ctx.schedule(datetime.timedelta(seconds=5), Reminded(name=event.name))
+
+    async for number in machine.restart_repeatedly():
+        async with _open_harness(machine, remind) as harness:
+            await harness.publish(Noted(name=f"{number}/running"))
+            await harness.until_idle()
+            machine.disturb(is_running=True)
+            await _pass_seconds(machine, 9)
+            names = {event.name for event in await harness.emitted(Reminded)}
+            assert {f"{number}/running", *([f"{number - 1}/stopped"] if number else [])} <= names, "a timer is late"
+            await harness.publish(Noted(name=f"{number}/stopped"))
+            await harness.until_idle()
+
+
+async def check_row_expiry(machine: Machine) -> None:
+    """A row that is hidden while the clock is ahead comes back when the clock is corrected."""
+
+    @function(name="clock.store", on=Noted, tables={"notes": int})
+    async def store(event: Noted, ctx: Context) -> None:
+        ctx.table("notes", int).put(event.name, 1, ttl_s=2 * DAY_S)
+
+    async for number in machine.restart_repeatedly():
+        async with _open_harness(machine, store) as harness:
+            await harness.publish(Noted(name=str(number)))
+            await harness.until_idle()
+            step_s = machine.rng.choice(DURATIONS_S)
+            machine.clock.step(step_s)
+            await _pass_seconds(machine, 4)
+            await harness.until_idle()
+            machine.clock.step(-step_s)
+            assert str(number) in await harness.table(store, "notes"), "row deleted early"
+    async with _open_harness(machine, store) as harness:
+        await harness.advance(1000 * DAY_S)
+        assert not await harness.table_rows(store, "notes")
+
+
+async def check_deployments(machine: Machine) -> None:
+    world = World("a")
+    async for number in machine.restart_repeatedly():
+        world.now_ms = clocks.now_ms(machine.clock)
+        world.request(f"d{number}")
+        world.run()
+        changes = [effect for effect in world.effects if isinstance(effect, DeploymentChanged)]
+        compacted = list({change.deployment_id: change for change in changes}.values())
+        machine.rng.shuffle(compacted)
+        history = History()
+        for change in compacted:
+            history.apply(change)
+        for group_id in ("g", ""):
+            names = [deployment.deployment_id for deployment in history.list_newest_first(group_id)]
+            assert names == [f"d{index}" for index in range(number, -1, -1)], "wrong order"
+
+
+async def check_backup(machine: Machine) -> None:
+    """The retention is two days. The newest point must also have the newest data."""
+    stored_s: dict[int, float] = {}
+    points = machine.data_dir.with_name("store") / "system" / "points"
+    async for number in machine.restart_repeatedly():
+        async with machine.run_process() as process:
+            backup = backup_service.BackupService(process, Vault(machine.data_dir, machine.clock))
+            for _ in range(2):
+                for count in range(3):
+                    (machine.data_dir / "note").write_text(f"{number} {machine.true_s} {count}")
+                    machine.advance(601)
+                    assert await backup.step(), backup.status.problem
+                    stored_s.setdefault(backup.status.sequence, machine.true_s)
+                    await asyncio.sleep(1)
+                deleted_count = max(stored_s) - len([path for path in points.rglob("*") if path.is_file()])
+                deleted_s = [at_s for sequence, at_s in stored_s.items() if sequence <= deleted_count]
+                assert all(machine.true_s - at_s >= 2 * DAY_S for at_s in deleted_s), "restore point deleted early"
+                machine.disturb(is_running=True)
+            await backup.close()
+
+
+Scenario = Callable[[Machine], Awaitable[None]]
+SCENARIOS: list[Scenario] = [
+    check_guard,
+    check_key_deletion,
+    check_domain_keys,
+    check_log_retention,
+    check_schedule,
+    check_timers,
+    check_row_expiry,
+    check_deployments,
+    check_backup,
+]
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_wrong_clock_destroys_nothing_and_keeps_the_order(
+    scenario: Scenario, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(seed, test_backup.set_up(tmp_path, monkeypatch))
+
+    async def run() -> None:
+        await scenario(machine)
+
+    try:
+        simulation.run(run(), seed=seed)
+    except AssertionError as error:
+        error.add_note(", ".join(machine.log))
+        raise
