@@ -20,7 +20,9 @@ from tests.support.waiting import eventually
 from sixfold import errors
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_exporter
 from sixfold.bus.embedded import record_batch
+from sixfold.bus.kafka import admin as kafka_admin
 from sixfold.bus.kafka import offsets
+from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.export import importer
 from sixfold.files import system_file
 from sixfold.process import Process
@@ -119,6 +121,23 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     await eventually(has_its_settings, "the broker has applied the settings")
     assert await content() == expected_state
     assert not (target / system_file.RESTORING_FILE).exists()
+
+
+@pytest.mark.slow
+async def test_a_record_from_the_future_is_restored(
+    system: System, cluster: buses.BusLocation, names: naming.Names
+) -> None:
+    bus, topic = system.bus, names("orders")
+    assert isinstance(bus, KafkaBus)
+    topic_admin, future_ms = bus.build_context().admin, int(system.clock.now() + 7200) * 1000
+    await bus.create_topics([TopicSpec(name=topic, partitions=1)])
+    await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, str(10**9), system.clock)
+    await bus.publish([NewRecord(topic, b"early", timestamp_ms=future_ms)])
+    await system.step()
+    await names.delete_all(cluster)
+    await system.run_restore(bus_url=bus.url)
+    assert [record.timestamp_ms for record in await records(bus, topic)] == [future_ms]
+    assert await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, None, system.clock) is None
 
 
 @pytest.mark.slow

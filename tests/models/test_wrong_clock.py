@@ -23,6 +23,7 @@ from sixfold import Context, function
 from sixfold import clock as clocks
 from sixfold.bus import Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.catalog import Catalog
+from sixfold.cli import doctor
 from sixfold.clock_guard import ClockGuard
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -280,6 +281,24 @@ async def check_row_expiry(machine: Machine) -> None:
         assert not await harness.table_rows(store, "notes")
 
 
+async def check_deduplication(machine: Machine) -> None:
+    names: list[str] = []
+
+    @function(name="clock.count", on=Noted, delivery="effectively-once")
+    async def count(event: Noted, ctx: Context) -> None:
+        names.append(event.name)
+
+    async for number in machine.restart_repeatedly():
+        async with _open_harness(machine, count) as harness:
+            await harness.publish(Noted(name=str(number)))
+            await harness.until_idle()
+            record = next(record for record in await harness.records("clock.notes") if record.key == b"%d" % number)
+            machine.clock.step(machine.rng.choice(DURATIONS_S))
+            await harness.publish_records(NewRecord(record.topic, record.value, record.key, record.headers))
+            await harness.until_idle()
+            assert names.count(str(number)) == 1, "a handled event was forgotten"
+
+
 async def check_deployments(machine: Machine) -> None:
     world = World("a")
     async for number in machine.restart_repeatedly():
@@ -327,6 +346,7 @@ SCENARIOS: list[Scenario] = [
     check_schedule,
     check_timers,
     check_row_expiry,
+    check_deduplication,
     check_deployments,
     check_backup,
 ]
@@ -347,3 +367,30 @@ def test_a_wrong_clock_destroys_nothing_and_keeps_the_order(
     except AssertionError as error:
         error.add_note(", ".join(machine.log))
         raise
+
+
+def test_a_key_waits_on_each_machine_and_until_downtime_is_confirmed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(0, test_backup.set_up(tmp_path, monkeypatch))
+
+    async def run() -> None:
+        async with machine.run_process() as process:
+            key_id = await _schedule_key_deletion(process)
+        (machine.data_dir / "clock.json").unlink()
+        machine.clock.step(8 * DAY_S)  # another machine continues, whose clock is steadily ahead
+        ClockGuard(machine.data_dir, machine.clock).confirm()
+        async with machine.run_process() as process:
+            assert key_id in await _maintain_keys(process)
+        machine.clock.reboot(3 * DAY_S)
+        assert not list(doctor.check_clock(machine.data_dir, machine.clock))
+        machine.clock.reboot(5 * DAY_S)
+        [problem] = doctor.check_clock(machine.data_dir, machine.clock)
+        assert "while the machine was off" in problem.description
+        async with machine.run_process() as process:
+            assert key_id in await _maintain_keys(process)
+            process.clock_guard.confirm()
+            assert key_id not in await _maintain_keys(process)
+        assert not list(doctor.check_clock(machine.data_dir, machine.clock))
+
+    simulation.run(run())

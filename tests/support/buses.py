@@ -6,9 +6,9 @@ import dataclasses
 from pathlib import Path
 from typing import cast
 
-from sixfold.clock_guard import ClockGuard
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus
+from sixfold.clock_guard import ClockGuard
 
 SESSION_S = 6.0
 """The minimum that a broker allows by default."""

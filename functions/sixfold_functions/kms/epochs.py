@@ -8,7 +8,7 @@ domain key.
 
 The material of a deleted key becomes unreadable within three hours after its DeletionDate. The documented limit is
 `BOUND_HOURS`, the same as AWS's. Backups of the root key file break this guarantee, so delete them before they are
-`BOUND_HOURS` old.
+`BOUND_HOURS` old. Downtime and steps of the clock delay the deletion itself: see docs/operations/clock.md.
 
 With several zones, one step comes first: the new domain key is added, but not used. Only one zone, the home zone,
 changes the keys. Before each step, it waits until all zones have had the current keys for `GRACE_MS`. So every zone can
@@ -125,7 +125,9 @@ def compute_next_rotation_step(
     return new_root, msgspec.structs.replace(clear, epoch=new_root.epoch, epoch_since_ms=state.now_ms)
 
 
-async def advance_rotation(data_dir: Path, store: KeyStore, domain: DomainKeys, *, now_ms: int, cutoff_ms: int) -> PlaintextHeader:
+async def advance_rotation(
+    data_dir: Path, store: KeyStore, domain: DomainKeys, *, now_ms: int, cutoff_ms: int
+) -> PlaintextHeader:
     """Takes the next step in the rotation of the domain key, if one is due. The domain key encrypts key material.
 
     Writes the result to the root key file in `data_dir`, and returns the unencrypted part of that file. Several

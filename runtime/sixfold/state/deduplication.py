@@ -15,7 +15,7 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from sixfold import errors
 from sixfold.bus.base import BusError, Record, Rows
@@ -34,6 +34,8 @@ ROW_IDS_MAX = 10_000
 """Maximum number of digests per row, 80 KB."""
 DROPPED_PER_ROW = 4
 """Number of old rows deleted with each new row, so that no commit has to delete many."""
+LEAD_AGE_MS_MAX = 1000
+"""The clock guard is asked at this interval, because it is too slow for each record."""
 _KEY = struct.Struct(">QQ")
 _EMPTY = array("Q")
 
@@ -52,12 +54,26 @@ class Deduplicator:
     Call `load` first.
     """
 
-    def __init__(self, number: int, reader: TableReader, keep_s: float, *, ids_max: int = IDS_MAX) -> None:
-        """Creates a deduplicator that remembers events for `keep_s` seconds, but only about `ids_max` of them."""
+    def __init__(
+        self,
+        number: int,
+        reader: TableReader,
+        keep_s: float,
+        *,
+        ids_max: int = IDS_MAX,
+        read_certain_ms: Callable[[], int] | None = None,
+    ) -> None:
+        """Creates a deduplicator that remembers events for `keep_s` seconds, but only about `ids_max` of them.
+
+        `read_certain_ms` is `ClockGuard.compute_certain_now_ms`, so that a step of the clock does not drop any.
+        """
         self._number = number
         self._reader = reader
         self._keep_ms = round(keep_s * 1000)
         self._ids_max = ids_max
+        self._read_certain_ms = read_certain_ms
+        self._lead_ms = self._lead_read_ms = 0
+        """How far the clock is ahead of the certain time, and when that was read."""
         self._loading = asyncio.Lock()
         self.loaded = False
         self._recent: set[int] = set()
@@ -123,7 +139,7 @@ class Deduplicator:
         self._unwritten = array("Q")
         for _ in range(DROPPED_PER_ROW * len(rows)):
             created_at_ms, key, count = self._rows[0]
-            if created_at_ms >= now_ms - self._keep_ms and self._stored - count < self._ids_max:
+            if created_at_ms >= now_ms - self._lead_ms - self._keep_ms and self._stored - count < self._ids_max:
                 break
             self._rows.popleft()
             self._stored -= count
@@ -160,7 +176,9 @@ class Deduplicator:
 
         Hashes are grouped by time, and each group expires as a whole.
         """
-        oldest_ms = now_ms - self._keep_ms
+        if self._read_certain_ms is not None and not 0 <= now_ms - self._lead_read_ms < LEAD_AGE_MS_MAX:
+            self._lead_ms, self._lead_read_ms = max(0, now_ms - self._read_certain_ms()), now_ms
+        oldest_ms = now_ms - self._lead_ms - self._keep_ms
         while self._generations and self._generations[0][0] < oldest_ms:
             self._generations.popleft()
         if self._last_ms < oldest_ms:

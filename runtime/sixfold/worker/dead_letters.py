@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import traceback
 from collections import deque
-from collections.abc import Sequence, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -19,11 +19,11 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, topics
 from sixfold.bus import offset_metadata, reader, validation
-from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.bus.base import (
     EARLIEST,
     Bus,
     BusRejectedError,
+    Cleanup,
     Consumer,
     Header,
     NewRecord,
@@ -223,7 +223,9 @@ class FailureTopics:
                 f"the event of a timer cannot be published: {reason}; correct the topic, publish the event again, "
                 "and discard this dead letter"
             )
-            original = Record(record.topic, -1, -1, clocks.now_ms(self._clock), record.key, record.value, record.headers)
+            original = Record(
+                record.topic, -1, -1, clocks.now_ms(self._clock), record.key, record.value, record.headers
+            )
             letters[id(record)] = to_dead_letter(self._function, original, 1, error)
             self._counters.dead_letters += 1
             structlog.get_logger().error(

@@ -36,7 +36,9 @@ class RetriedRecord(NamedTuple):
     """How often the record was redriven from the dead-letter topic."""
 
 
-def create_retry_timer(function: AnyFunction, retried: RetriedRecord, *, now_ms: int, wait_s: float, partitions: int) -> timers.Timer:
+def create_retry_timer(
+    function: AnyFunction, retried: RetriedRecord, *, now_ms: int, wait_s: float, partitions: int
+) -> timers.Timer:
     """Returns a timer that publishes a failed record to the function's retry topic after `wait_s`.
 
     `partitions` is the partition count of that topic. The record goes to the partition with the same number as its

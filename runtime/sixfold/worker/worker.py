@@ -505,7 +505,10 @@ class Worker:
             on_expiry=self._expiry_service.wake,
         )
         if self.function.delivery == "effectively-once":
-            state.deduplicator = Deduplicator(number, state.tables, self.function.dedupe_s)
+            read_certain_ms = self._process.clock_guard.compute_certain_now_ms
+            state.deduplicator = Deduplicator(
+                number, state.tables, self.function.dedupe_s, read_certain_ms=read_certain_ms
+            )
         return state
 
     async def on_revoked(self, partitions: Sequence[TopicPartition]) -> None:

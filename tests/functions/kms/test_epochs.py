@@ -157,9 +157,7 @@ def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> Non
     alone, end = epochs.compute_next_rotation_step(started, after, later, b"")
     assert (alone.epochs, end.shredded_ms) == ({2: new_key}, later.now_ms)
     assert epochs.compute_next_rotation_step(alone, end, later, new_key)[0].epochs.keys() == {2, 3}
-    assert epochs.compute_next_rotation_step(
-        alone, end, later._replace(lost_epoch=1), new_key
-    ) == (
+    assert epochs.compute_next_rotation_step(alone, end, later._replace(lost_epoch=1), new_key) == (
         alone,
         end,
     )

@@ -82,7 +82,13 @@ class Kms:
     def service(self) -> OperationContext:
         cache = self.decision_cache.sync_to_version(self.store.changes)
         return OperationContext(
-            self.store, DOMAIN, os.urandom, self.now_ms, asymmetric.PrivateKeyCache(), SteadyClock(self.now_ms), decision_cache=cache
+            self.store,
+            DOMAIN,
+            os.urandom,
+            self.now_ms,
+            asymmetric.PrivateKeyCache(),
+            SteadyClock(self.now_ms),
+            decision_cache=cache,
         )
 
     def call(self, principal: Caller, operation: str, parameters: Mapping[str, Any]) -> Call:

@@ -53,6 +53,16 @@ async def test_a_timer_fires_once_at_its_time_or_after_a_stop() -> None:
             assert await read_billed_numbers(harness) == [1, 2, 3]
 
 
+async def test_a_timer_whose_topic_was_deleted_becomes_a_dead_letter() -> None:
+    async with Harness(remind) as harness:
+        await deliver(harness, Order(number=1))
+        await harness.bus.delete_topic("shop.bills")
+        await harness.advance(3600)
+        [letter] = await harness.dead_letters(remind)
+        assert (letter.topic, "does not exist" in letter.error_message) == ("shop.bills", True)
+        assert not await harness.table_rows(remind, timers.TABLE)
+
+
 async def test_a_named_timer_can_be_replaced_and_cancelled() -> None:
     """Also after a restart, and by an event of another topic."""
     async with Harness(remind) as harness:

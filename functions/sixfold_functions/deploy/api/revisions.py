@@ -121,7 +121,9 @@ def build_registration(
 ) -> list[catalog.Change]:
     """Returns the changes that register the revision at `location`, or update its description."""
     key, others = build_revision_key(application, location), list_revisions(request, application)
-    revision = others.pop(key, Revision(location=location, register_time=request.now_s))
+    # The oldest registrations are deleted, so their times must ascend even if the clock goes back.
+    register_time = max([request.now_s, *(other.register_time + 0.001 for other in others.values())])
+    revision = others.pop(key, Revision(location=location, register_time=register_time))
     if description is not None:
         revision = replace(revision, description=description)
     to_json(revision)

@@ -14,6 +14,8 @@ from rich.text import Text
 
 from sixfold import errors
 from sixfold.cli.command import Result, command
+from sixfold.clock import SystemClock
+from sixfold.clock_guard import ClockGuard
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as identity
@@ -104,7 +106,9 @@ def explain_call(
         parameters,
         store.get_region(region),
         caller,
-        OperationContext(store, EMPTY_DOMAIN_KEYS, bytes, 0, asymmetric.PrivateKeyCache()),
+        OperationContext(
+            store, EMPTY_DOMAIN_KEYS, bytes, 0, asymmetric.PrivateKeyCache(), ClockGuard(None, SystemClock())
+        ),
     )
     lookup = authorization.find(call, resource)
     request_context = {**condition_keys.build_conditions(call, lookup), **context}

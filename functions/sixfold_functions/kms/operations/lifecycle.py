@@ -179,7 +179,9 @@ def cancel_deletion(call: Call) -> Outcome:
     key = authorization.get_usable_key(call)
     arn = key_store.format_key_arn(key)
     state = "Disabled" if key_store.has_all_versions(key) else key_store.PENDING_IMPORT
-    return Outcome({"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0, pending_since_ms={}),))
+    return Outcome(
+        {"KeyId": arn}, arn, (replace(key, state=state, deletion_at_ms=0, deletion_days=0, pending_since_ms={}),)
+    )
 
 
 def find_due_changes(call: Call) -> list[Change]:

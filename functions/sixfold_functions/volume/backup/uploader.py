@@ -533,5 +533,10 @@ async def report_progress(bus: Bus, volume: str, url: str, last_lsn: int, *, clo
 def create_service(process: Process, archive: Archive, backup_settings: settings.BackupSettings) -> BackupService:
     """Creates the service that keeps the backup `archive` up to date."""
     return BackupService(
-        process.require_bus(), archive, registry=process.registry, clock=process.clock, clock_guard=process.clock_guard, backup_settings=backup_settings
+        process.require_bus(),
+        archive,
+        registry=process.registry,
+        clock=process.clock,
+        clock_guard=process.clock_guard,
+        backup_settings=backup_settings,
     )

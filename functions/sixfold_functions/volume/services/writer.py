@@ -45,7 +45,12 @@ async def _serve_as_writer(process: Process, volume: str) -> None:
     if process.stopping.is_set():
         return
     writer = VolumeWriter(
-        process.require_bus(), registry=process.registry, name=process.name, volume=volume, clock=process.clock, clock_guard=process.clock_guard
+        process.require_bus(),
+        registry=process.registry,
+        name=process.name,
+        volume=volume,
+        clock=process.clock,
+        clock_guard=process.clock_guard,
     )
     await writer.start()
     try:

@@ -19,10 +19,10 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.clock_guard import ClockGuard
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, BusError, Record, TopicPartition
 from sixfold.bus.reader import read_to_end
+from sixfold.clock_guard import ClockGuard
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeBackupAdvanced,
@@ -268,7 +268,13 @@ async def run(
 
 
 async def apply_rule(
-    bus: Bus, client: NodeClient, rule: VolumeRetentionSet, *, registry: TypeRegistry, clock: clocks.Clock, guard: ClockGuard
+    bus: Bus,
+    client: NodeClient,
+    rule: VolumeRetentionSet,
+    *,
+    registry: TypeRegistry,
+    clock: clocks.Clock,
+    guard: ClockGuard,
 ) -> int:
     """Requests the deletion of the records that exceed the age or size limit of `rule`.
 

@@ -18,8 +18,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from sixfold import clock as clocks
-from sixfold.clock_guard import ClockGuard
 from sixfold.bus.base import Bus, TopicPartition
+from sixfold.clock_guard import ClockGuard
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged
 from sixfold_functions.volume import errors, node_client, topics
@@ -207,7 +207,12 @@ class VolumeWriter:
         await self.members.load()
         await self.channel.__aenter__()
         apply_rule = functools.partial(
-            retention.apply_rule, self.bus, self.client, registry=self.registry, clock=self.clock, guard=self._clock_guard
+            retention.apply_rule,
+            self.bus,
+            self.client,
+            registry=self.registry,
+            clock=self.clock,
+            guard=self._clock_guard,
         )
         retain = retention.run(apply_rule, lambda: self.read_points.rule, volume=self.volume, clock=self.clock)
         self._tasks = [

@@ -19,9 +19,9 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.bus.embedded import Settings
-from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
 from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.storage import BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
+from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
 
 STEP_BYTES = 512 * 1024
 """Size of one step, which takes a few milliseconds."""

@@ -493,7 +493,9 @@ def _check(topic: str, code: int, message: str | None) -> None:
         raise errors.UsageError(f"cannot change topic {topic!r}: {message or kafka.for_code(code).__name__}")
 
 
-async def override_setting(admin: TopicAdmin, topic: str, name: str, value: str | None, clock: clocks.Clock) -> str | None:
+async def override_setting(
+    admin: TopicAdmin, topic: str, name: str, value: str | None, clock: clocks.Clock
+) -> str | None:
     """Sets one Kafka setting of a topic, and returns its previous override. None stands for the broker's default.
 
     Returns when a broker reports the change. Does nothing if the broker does not know the setting.

@@ -11,8 +11,8 @@ from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.functions.volume.sample_events import E1
 from tests.support.object_store import MemoryStore
 
-from sixfold.clock_guard import ClockGuard
 from sixfold import clock as clocks
+from sixfold.clock_guard import ClockGuard
 from sixfold.files import object_store
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import archive, snapshots, uploader
@@ -94,7 +94,12 @@ def create_service(volume: InProcessVolume, backup: archive.Archive) -> uploader
     guard = ClockGuard(None, clocks.SystemClock())
     guard.confirm()
     return uploader.BackupService(
-        volume.bus, backup, registry=volume.registry, clock=clocks.SystemClock(), clock_guard=guard, backup_settings=backup_settings
+        volume.bus,
+        backup,
+        registry=volume.registry,
+        clock=clocks.SystemClock(),
+        clock_guard=guard,
+        backup_settings=backup_settings,
     )
 
 

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import waiting
 
-from sixfold.clock_guard import ClockGuard
 from sixfold import clock as clocks
 from sixfold.bus import embedded
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
@@ -23,6 +22,7 @@ from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.bus.embedded.group_coordinator import ActionKind, Group, RebalanceAction, assign
 from sixfold.bus.embedded.metadata import TopicCatalog
+from sixfold.clock_guard import ClockGuard
 
 TOPIC = frozenset({"t"})
 PARTITIONS = {"t": [1, 2, 3, 4]}
