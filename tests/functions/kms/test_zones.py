@@ -150,7 +150,7 @@ async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes
     """No step is taken while a zone is away. In the end no zone has the old domain key."""
     home, b, c = data_dirs = [tmp_path / name for name in "abc"]
     kms, now_ms = Kms(), NOW_MS
-    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, DOMAIN.epoch))
+    kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, 1))
 
     async def run_hour(*present: Path) -> tuple[list[int], int]:
         nonlocal now_ms
