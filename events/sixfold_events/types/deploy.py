@@ -150,7 +150,7 @@ class DeploymentStopRequested(Event, topic="deploy.requests", key="application")
     """Whether the instances that got the new revision get the last good one again."""
 
 
-class DeploymentChanged(Event, topic="deploy.status", key="deployment_id"):
+class DeploymentChanged(Event, topic="deploy.status", key="deployment_id", version=2):
     """The current state of a deployment. The newest record of a key counts."""
 
     deployment_id: str

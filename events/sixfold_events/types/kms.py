@@ -53,7 +53,7 @@ class KeyReplied(Event, topic="kms.replies", key="request_id"):
     """HMAC over the request's digest and all other fields, with the session's reply key; empty without a session."""
 
 
-class KeyChanged(Event, topic="kms.keys", key="entry"):
+class KeyChanged(Event, topic="kms.keys", key="entry", version=2):
     """The current state of a key."""
 
     entry: str

@@ -96,7 +96,9 @@ async def advance(request: requests.Request, ctx: Context) -> None:
         if timer is None:
             ctx.unschedule(name)
         else:
-            ctx.schedule(datetime.datetime.fromtimestamp(timer[0] / 1000, datetime.UTC), timer[1], name=name)
+            due_ms, timer_event = timer
+            # A delay, unlike a time, is corrected if the clock is set back.
+            ctx.schedule(datetime.timedelta(seconds=due_ms / 1000 - ctx.clock.now()), timer_event, name=name)
     ctx.reply(PipelineReplied(pipeline=request.pipeline, code="", message="", sequence=machine.pipeline.sequence))
 
 

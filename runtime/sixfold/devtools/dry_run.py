@@ -22,7 +22,7 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.context import BatchContext, Context
-from sixfold.effects import BatchEffects, Effects
+from sixfold.effects import BatchEffects, Effects, ScheduledEvent
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
@@ -38,8 +38,8 @@ from sixfold.worker.executor import call_in_thread
 from sixfold.worker.partition import Partition
 from sixfold_events import Event, Tombstone, cloudevents
 
-Scheduled = tuple[int, Event] | None
-"""Due time (Unix milliseconds) and event; None cancels a timer."""
+Scheduled = ScheduledEvent | None
+"""None cancels a timer."""
 THREADS_MAX = 64
 """Maximum number of sync handlers that run at once, with those that have timed out and still run."""
 
@@ -347,8 +347,7 @@ def _serialize_timer(key: str, entry: Scheduled) -> dict[str, Any]:
     name = key.removeprefix(timers.NAMED_PREFIX) if key.startswith(timers.NAMED_PREFIX) else None
     if entry is None:
         return {"name": name, "at": None}
-    due_ms, event = entry
-    return {"name": name, "at": cloudevents.format_rfc3339(due_ms).decode(), **_serialize_event(event)}
+    return {"name": name, "at": cloudevents.format_rfc3339(entry.due_ms).decode(), **_serialize_event(entry.event)}
 
 
 def _serialize_event(event: Event) -> dict[str, Any]:

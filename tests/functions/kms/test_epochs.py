@@ -187,6 +187,8 @@ async def test_two_processes_start_only_one_epoch(tmp_path: Path) -> None:
     root, kms = root_key.open_root(tmp_path), Kms()
     kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, DOMAIN.epoch))
     domain = file_format.DomainKeys(root.epochs[1], root.id)
-    headers = await asyncio.gather(*(epochs.advance_rotation(tmp_path, kms.store, domain, NOW_MS) for _ in range(2)))
+    headers = await asyncio.gather(
+        *(epochs.advance_rotation(tmp_path, kms.store, domain, now_ms=NOW_MS, cutoff_ms=0) for _ in range(2))
+    )
     assert [header.epoch for header in headers] == [2, 2]
     assert root_key.open_root(tmp_path).epochs.keys() == {1, 2}

@@ -158,7 +158,9 @@ async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes
             fetch(home, zone, now_ms)
         now_ms += HOUR_MS
         for zone in data_dirs:  # only the home zone may act on it
-            await epochs.advance_rotation(zone, kms.store, domain(zone), now_ms)
+            await epochs.advance_rotation(
+                zone, kms.store, domain(zone), now_ms=now_ms, cutoff_ms=now_ms - epochs.GRACE_MS
+            )
         for writing in data_dirs:
             blob = key_store.wrap_bytes(domain(writing), b"material", {}, os.urandom)
             assert {key_store.unwrap_bytes(domain(reading), blob, {}) for reading in data_dirs} == {b"material"}
