@@ -33,7 +33,7 @@ async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> No
 
         async def publish_deployment(number: int, status: str, **fields: Any) -> str:
             usual = {"group_id": "old", "application": "web", "group": "live", "revision": "good", "creator": "user"}
-            times = {"created_at_ms": number, "changed_at_ms": number}
+            times = {"number": number, "created_at_ms": number, "changed_at_ms": number}
             await publisher.publish(
                 DeploymentChanged(deployment_id=f"d-{number}", status=status, **{**usual, **times, **fields})
             )

@@ -185,6 +185,8 @@ def check_certificates(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]
     for description, is_valid in certificates.find_expiry_problems(chain, clock.now()):
         fix = f"put a valid one into {tls.certificate_file}; the gateway loads it without a restart"
         yield Problem(description, fix, is_warning=is_valid)
+
+
 def check_clock(data_dir: Path, clock: clocks.Clock) -> Iterator[Problem]:
     """Finds a large step of the clock in the last day, or since the system last ran."""
     if step := ClockGuard(data_dir, clock, is_read_only=True).find_recent_step():
