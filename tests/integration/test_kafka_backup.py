@@ -128,16 +128,21 @@ async def test_a_record_from_the_future_is_restored(
     system: System, cluster: buses.BusLocation, names: naming.Names
 ) -> None:
     bus, topic = system.bus, names("orders")
-    assert isinstance(bus, KafkaBus)
-    topic_admin, future_ms = bus.build_context().admin, int(system.clock.now() + 7200) * 1000
+    future_ms = int(system.clock.now() + 7200) * 1000
+
+    async def set_limit(value: str | None) -> str | None:
+        async with KafkaBus(bus.url.removeprefix("kafka://"), data_dir=system.data_dir, clock=system.clock) as other:
+            topic_admin = other.build_context().admin
+            return await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, value, system.clock)
+
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
-    await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, str(10**9), system.clock)
+    await set_limit(str(10**9))
     await bus.publish([NewRecord(topic, b"early", timestamp_ms=future_ms)])
     await system.step()
     await names.delete_all(cluster)
     await system.run_restore(bus_url=bus.url)
     assert [record.timestamp_ms for record in await records(bus, topic)] == [future_ms]
-    assert await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, None, system.clock) is None
+    assert await set_limit(None) is None, "the limit applies again"
 
 
 @pytest.mark.slow
