@@ -23,6 +23,7 @@ from sixfold.credentials import Principal
 from sixfold.gateway.aws import account, parser, service, validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Service
+from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
 from sixfold_functions.catalog import Entries, Store
@@ -45,6 +46,8 @@ class Api(Generic[D, R]):
     """The service's botocore name, for example `codedeploy`."""
     addresses: tuple[Address, ...]
     operations: Mapping[str, Operation[R]]
+    declarations: Mapping[str, Declaration]
+    """The permission that each operation needs."""
     store: Store[D]
     request_type: Callable[[ApiContext[D], Call, D], R]
     source: str
@@ -75,6 +78,7 @@ def serve(gateway: Gateway, api: Api[D, R]) -> None:
         Service(
             api.name,
             dict.fromkeys(api.operations, handler),
+            api.declarations,
             addresses=api.addresses,
             validates=api.validate is not None,
             allows_large_bodies=api.allows_large_bodies,
@@ -141,6 +145,7 @@ def _build_local_call(service_name: str, operation: str, parameters: Mapping[str
         source_ip="",
         user_agent="sixfold",
         region=account.REGION,
+        is_tls=False,
     )
 
 
@@ -155,7 +160,7 @@ async def _handle(api: Api[D, R], context: ApiContext[D], api_call: Call) -> Res
     operation = api.operations[api_call.operation]
     model = service.load_model(api.name).operation_model(api_call.operation)
     # An unknown caller is rejected before the parameters are checked.
-    iam.get_caller_session(api_call, int(context.process.clock.now()))
+    iam.get_caller(api_call, int(context.process.clock.now()))
     if api.validate is not None:
         aws_parameters = {
             name: value for name, value in api_call.parameters.items() if name not in operation.local_parameters

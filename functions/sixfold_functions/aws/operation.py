@@ -107,9 +107,11 @@ class ApiRequest(iam.ApiCall, Generic[D]):
             return self.gateway.url
         return tls_settings.get_public_url() or system_file.read_gateway_url(self.process.data_dir) or ""
 
-    async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
+    async def record(
+        self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None, resource: str = ""
+    ) -> None:
         """Writes this call to the audit trail with `audit_details` and `details`. See `ApiCall.record`."""
-        await super().record(rejection, {**self.audit_details, **(details or {})})
+        await super().record(rejection, {**self.audit_details, **(details or {})}, resource)
 
     async def commit(self, *changes: Change, **details: str) -> None:
         """Writes this call to the audit trail, and then stores `changes`. So every change has an audit record.

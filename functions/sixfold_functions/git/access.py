@@ -19,15 +19,16 @@ import functools
 import hmac
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from starlette.types import Scope
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.credentials import Principal
-from sixfold.gateway.routes import Signer
-from sixfold.process import Process
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.permissions import Permission
+from sixfold.gateway.routes import POLICY_KINDS, Signer
 from sixfold_functions.git import catalog, credential_helper
 from sixfold_functions.git.catalog import arn as arn
 from sixfold_functions.iam import client as iam
@@ -40,7 +41,8 @@ PULL, PUSH, DELETE, FORCE = (
 )
 REFERENCES = "codecommit:References"
 _UNNAMED_REF = "refs/heads/a ref that no policy names"
-KINDS = ("operator", "user", "role", "federated")
+ANY_REPOSITORY = arn("*")
+KINDS = ("operator", *POLICY_KINDS)
 """Kinds of principals that can have permissions for repositories."""
 
 
@@ -48,47 +50,72 @@ class ForbiddenError(errors.SixfoldError):
     """The caller's policies do not allow the action."""
 
 
-class GitPermissions:
-    """Checks git operations against the caller's IAM policies."""
+class AuditUnavailableError(errors.SixfoldError):
+    """The request is rejected because the audit trail cannot record it."""
 
-    def __init__(self, process: Process) -> None:
-        self._process = process
 
-    async def require(
-        self, principal: Principal | None, action: str, repository: str, refs: Sequence[str] = ()
-    ) -> None:
-        """Raises ForbiddenError if `action` is not allowed on the repository, or on one of `refs`.
+def declare(*actions: str) -> Permission:
+    """Returns the declaration of a route that needs one of `actions` on a repository."""
+    return Permission(actions, (ANY_REPOSITORY,))
 
-        Without `refs`, `codecommit:GitPush` is allowed if the policies allow it for some ref. A push is checked
-        again when its refs are known.
-        """
-        for ref in refs or ("",):
-            if not await self.is_allowed(principal, action, repository, ref):
-                ref_clause = f" for {ref}" if ref else ""
-                caller = f"{principal.kind} {principal.name}" if principal else "an anonymous caller"
-                raise ForbiddenError(
-                    f"{caller} is not allowed to do {action} on {arn(repository)}{ref_clause}; ask an operator to allow it in an IAM policy"
-                )
 
-    async def is_allowed(self, principal: Principal | None, action: str, repository: str, ref: str = "") -> bool:
-        """Returns whether the policies allow `action`.
+async def require(call: iam.ApiCall, action: str, repository: str, ref: str = "") -> None:
+    """Raises ForbiddenError if `action` is not allowed on the repository and on `ref`. Audits a denial.
 
-        A push without `ref` is allowed if the policies allow it for some ref.
-        """
-        session = None if principal is None else principal.session
-        if not isinstance(session, iam.Session):
-            return principal is not None and principal.kind == "operator"
-        directory = await iam.read_directory(self._process, age_s_max=iam.FRESH_S)
-        tags = await catalog.read_tag_keys(self._process, repository, age_s_max=iam.FRESH_S)
-        now_s = self._process.clock.now()
-        permits = functools.partial(iam.permits, directory, session, action, arn(repository), now_s=now_s)
-        verdict = permits(tags | ({REFERENCES: (ref,)} if ref else {}))
-        # As at AWS, a Deny that matches without a ref stops every push.
-        if verdict.allowed or verdict.explicit or ref or action != PUSH:
-            return verdict.allowed
-        # A pattern matches itself, so trying each pattern of the policies as a ref shows whether any ref is allowed.
-        samples = (_UNNAMED_REF, *iam.list_condition_values(directory, session, REFERENCES, now_s))
-        return any(permits({**tags, REFERENCES: (sample_ref,)}).allowed for sample_ref in samples)
+    Without `ref`, `codecommit:GitPush` is allowed if the policies allow it for some ref. A push is checked again when
+    its refs are known.
+    """
+    checked_ref = await _find_pushable_ref(call, repository) if action == PUSH and not ref else ref
+    context = await _build_context(call, repository, checked_ref)
+    try:
+        await call.authorize(arn(repository), action=action, context=context)
+    except AwsError as error:
+        principal = call.call.principal
+        assert principal is not None, "ApiCall rejects a call without a caller"
+        ref_clause = f" for {ref}" if ref else ""
+        raise ForbiddenError(
+            f"{principal.kind} {principal.name} is not allowed to do {action} on {arn(repository)}{ref_clause}; "
+            "ask an operator to allow it in an IAM policy"
+        ) from error
+
+
+async def is_allowed(call: iam.ApiCall, action: str, repository: str, ref: str) -> bool:
+    """Returns whether the policies allow `action` on a ref."""
+    return await call.is_allowed(arn(repository), action=action, context=await _build_context(call, repository, ref))
+
+
+async def record(call: iam.ApiCall, repository: str, rejection: str = "", **details: str) -> None:
+    """Writes a fetch, a push or an LFS transfer to the audit trail. Raises AuditUnavailableError.
+
+    `rejection` is the reason if the request is rejected although the policies allow it.
+    """
+    error = AwsError("AccessDeniedException", rejection) if rejection else None
+    try:
+        await call.record(error, details, arn(repository))
+    except AwsError as failure:
+        raise AuditUnavailableError(
+            "the request was rejected because the event bus cannot record it in the audit trail; try again"
+        ) from failure
+
+
+async def _build_context(call: iam.ApiCall, repository: str, ref: str) -> dict[str, tuple[str, ...]]:
+    if call.session.kind == iam.ROOT:
+        return {}
+    tags = await catalog.read_tag_keys(call.process, repository, age_s_max=iam.FRESH_S)
+    return tags | ({REFERENCES: (ref,)} if ref else {})
+
+
+async def _find_pushable_ref(call: iam.ApiCall, repository: str) -> str:
+    """Returns a ref for which the policies allow a push; empty if they decide without a ref, or allow none."""
+    verdict = await call.decide(arn(repository), action=PUSH, context=await _build_context(call, repository, ""))
+    if verdict.allowed or verdict.explicit:  # as at AWS, a Deny that matches without a ref stops every push
+        return ""
+    # A pattern matches itself, so trying each pattern of the policies as a ref shows whether any ref is allowed.
+    patterns = iam.list_condition_values(await call.directory(iam.FRESH_S), call.caller, REFERENCES, call.now_s)
+    for ref in (_UNNAMED_REF, *patterns):
+        if await is_allowed(call, PUSH, repository, ref):
+            return ref
+    return ""
 
 
 # Authentication: the user name is an access key id, the password a signature (`credential_helper.py`).
@@ -148,6 +175,7 @@ class GitPasswords:
             for path in (path_match[1] + suffix for suffix in _SIGNED_SUFFIXES):
                 expected = credential_helper.create_password(secret, host=host, path=path, at_s=signed_s, region=region)
                 if hmac.compare_digest(expected, password):
+                    scope["aws_region"] = region  # for the condition key aws:RequestedRegion
                     return principal
         return None
 

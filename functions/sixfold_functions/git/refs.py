@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from sixfold.credentials import Principal
-from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git import catalog, client, object_database
 from sixfold_functions.git.maintenance import open_maintenance
@@ -22,10 +20,9 @@ class RefMovedError(client.GitError):
     """The ref does not have the expected value, or its name conflicts with another ref, as `a` does with `a/b`."""
 
 
-async def check(
-    process: Process, principal: Principal | None, repository: str, ref: str, change: protection.RefChange
-) -> None:
+async def check(call: iam.ApiCall, repository: str, ref: str, change: protection.RefChange) -> None:
     """Raises RejectedError if the repository is archived, or if the ref is protected against the change."""
+    process = call.process
     repositories = client.open_repositories(process)
     if change == "delete":
         deny_deletes = await repositories.run(repository, "config", "--bool", "--default=no", "receive.denyDeletes")
@@ -35,18 +32,17 @@ async def check(
         raise RefRejectedError(
             f"repository '{repository}' is archived; an operator can run: sixfold git unarchive {repository}"
         )
-    if reason := await protection.get_rejection_reason(process, principal, repository, ref, change):
+    if reason := await protection.get_rejection_reason(call, repository, ref, change):
         raise RefRejectedError(reason)
 
 
 async def update(
-    process: Process,
+    call: iam.ApiCall,
     repository: str,
     ref: str,
     old: str,
     new: str,
     *,
-    principal: Principal | None,
     change: protection.RefChange | None = None,
     on_allowed: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
@@ -59,6 +55,7 @@ async def update(
     The callback `on_allowed` runs after the change is allowed and before the ref moves. If publishing the event fails,
     the ref stays moved and the gateway publishes the event later.
     """
+    process, principal = call.process, call.call.principal
     repositories = client.open_repositories(process)
     path = repositories.path(repository)
     change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")
@@ -69,7 +66,7 @@ async def update(
     maintenance = await process.resources.get(open_maintenance)
     async with repositories.lock_for_writing(repository):
         # Check while holding the lock: a rename or archiving cannot come between the check and the change.
-        await check(process, principal, repository, ref, change)
+        await check(call, repository, ref, change)
         if on_allowed is not None:
             await on_allowed()
         if new == NO_COMMIT:

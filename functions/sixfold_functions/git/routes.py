@@ -15,6 +15,7 @@ from starlette.responses import JSONResponse, Response
 
 from sixfold import errors
 from sixfold.gateway import Gateway, Route
+from sixfold.gateway.permissions import NoPermission
 from sixfold_functions.aws import frame
 from sixfold_functions.git import client
 from sixfold_functions.git.access import KINDS, GitPasswords
@@ -101,7 +102,12 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
     return [
         Route(path="/git", endpoint=list_repositories),
         Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX),
-        Route(path="/git-ssh", endpoint=describe_ssh_server, allow=KINDS),
+        Route(
+            path="/git-ssh",
+            endpoint=describe_ssh_server,
+            allow=KINDS,
+            permission=NoPermission("the SSH server tells its address and host key to every client"),
+        ),
         *review.routes(gateway),
         *(route for prefix in PREFIXES for route in (*http.routes(prefix), *lfs.routes(prefix))),
     ]

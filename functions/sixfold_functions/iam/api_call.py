@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import json
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -20,6 +21,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
+from sixfold.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -27,10 +29,11 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import authorization, topics
-from sixfold_functions.iam.authorization import format_session_arn, permits
+from sixfold_functions.iam.authorization import Caller, format_session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
+from sixfold_functions.policy.document import Verdict
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -43,16 +46,19 @@ OPERATOR_SESSION_S = 900
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
 """Tags in one of AWS's forms: a map, or a list with `Key` and `Value` or with `key` and `value`."""
 _RESOURCE_CHARS_MAX = 400
+_EMPTY_DIRECTORY = Directory()
 
 
-def get_caller_session(call: Call, now_s: int) -> sessions.Session:
-    """Returns the caller's session, with the address and region of this API call. Raises AwsError.
+def get_caller(call: Call, now_s: int) -> Caller:
+    """Returns who made an API call, and from where. Raises AwsError."""
+    session = _get_session(call.principal, now_s)
+    return Caller(session=session, source_ip=call.source_ip, is_tls=call.is_tls, region=call.region)
 
-    The operator's credential has no session, so one is created for it.
-    """
-    principal = call.principal
+
+def _get_session(principal: Principal | None, now_s: int) -> sessions.Session:
+    """Returns the session of a principal. The operator's credential has none, so one is created for it."""
     if principal is not None and isinstance(principal.session, sessions.Session):
-        return principal.session.with_call_context(call.source_ip, call.region, by_tls=call.is_tls)
+        return principal.session
     if principal is None or principal.kind != "operator":
         raise AwsError("AccessDenied", "This credential cannot be used for this API; sign with an access key")
     return sessions.Session(
@@ -63,7 +69,7 @@ def get_caller_session(call: Call, now_s: int) -> sessions.Session:
         issued_at_s=now_s,
         expires_at_s=now_s + OPERATOR_SESSION_S,
         temporary=False,
-    ).with_call_context(call.source_ip, call.region, by_tls=call.is_tls)
+    )
 
 
 class CallRecorder:
@@ -235,7 +241,9 @@ class RejectedCallLog:
 
 
 class ApiCall:
-    """Checks the permissions of one AWS API call, and records the call in the audit trail.
+    """Checks the permissions of one call, and records the call in the audit trail.
+
+    The call can be an AWS operation, another HTTP request, a fetch or push, or an action of a pipeline.
 
     A handler must call the method `authorize` before it returns any data, and the method `record` before it changes
     anything.
@@ -247,10 +255,12 @@ class ApiCall:
         self.call = call
         self.parameters = call.parameters
         self.now_s = round(process.clock.now(), 3)
-        self.session = get_caller_session(call, int(self.now_s))
+        self.caller = get_caller(call, int(self.now_s))
+        self.session = self.caller.session
         self._recorder = recorder
-        self._is_recorded = False
+        self._can_record_success = True
         self._can_record_rejection = True
+        self._has_read_newest_directory = False
         self._details: dict[str, str] = {}
 
     @staticmethod
@@ -266,14 +276,42 @@ class ApiCall:
         return Call(str(uuid.uuid4()), service, operation, parameters, *caller)
 
     async def authorize(
-        self, resource: str, *, action: str = "", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
+        self,
+        resource: str,
+        *,
+        action: str = "",
+        tags: Tags = (),
+        context: Mapping[str, tuple[str, ...]] | None = None,
+        shown_as: str = "",
     ) -> None:
-        """Raises AwsError unless the caller may perform `action` on `resource`, which has `tags`.
+        """Raises AwsError unless the caller may perform `action` on `resource`, which has `tags`. Audits a denial.
 
-        The default action is the operation that was called.
+        The default action is the operation that was called. If the resource was found by an id, pass a description as
+        `shown_as`. The error then shows neither the resource nor the reason, so it is the same for an unknown id.
         """
-        if self.session.kind == ROOT:
+        action = action or f"{self.call.service}:{self.call.operation}"
+        verdict = await self.decide(resource, action=action, tags=tags, context=context)
+        if verdict.allowed:
             return
+        subject = shown_as or f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.format_rejection(action)}"
+        rejection = AwsError(
+            "AccessDeniedException",
+            f"User: {format_session_arn(self.session)} is not authorized to perform: {action} on resource: {subject}",
+        )
+        await self.record(rejection, resource=resource)
+        raise rejection
+
+    async def is_allowed(
+        self, resource: str, *, action: str = "", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
+    ) -> bool:
+        """Returns whether `authorize` would succeed. Use it where a denial does not reject the call."""
+        verdict = await self.decide(resource, action=action, tags=tags, context=context)
+        return verdict.allowed
+
+    async def decide(
+        self, resource: str, *, action: str = "", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
+    ) -> Verdict:
+        """Returns the verdict of the caller's policies. Audits nothing."""
         action = action or f"{self.call.service}:{self.call.operation}"
         request_tags = _as_map(self.parameters.get("tags") or self.parameters.get("Tags") or ())
         keys = (*request_tags, *self.parameters.get("TagKeys", ()), *self.parameters.get("tagKeys", ()))
@@ -283,17 +321,16 @@ class ApiCall:
             **({"aws:TagKeys": keys} if keys else {}),
             **(context or {}),
         }
-        for age_s_max in (FRESH_S, 0.0):  # a permission that was just given counts at once
-            verdict = permits(
-                await self.directory(age_s_max), self.session, action, resource, request_context, self.now_s
-            )
-            if verdict.allowed:
-                return
-        raise AwsError(
-            "AccessDeniedException",
-            f"User: {format_session_arn(self.session)} is not authorized to perform: {action} on resource: "
-            f"{resource[:_RESOURCE_CHARS_MAX]} {verdict.format_rejection(action)}",
+        authorize = functools.partial(
+            authorization.authorize, self.caller, action, resource, request_context, now_s=self.process.clock.now()
         )
+        if self.session.kind == ROOT:  # it has no policies, so it does not depend on the bus
+            return authorize(directory=_EMPTY_DIRECTORY)
+        verdict = authorize(directory=await self.directory(FRESH_S))
+        if verdict.allowed or self._has_read_newest_directory:
+            return verdict
+        self._has_read_newest_directory = True  # a permission that was just given counts at once
+        return authorize(directory=await self.directory())
 
     async def directory(self, age_s_max: float = 0.0) -> Directory:
         """Returns IAM's users, roles and policies."""
@@ -306,16 +343,19 @@ class ApiCall:
         """
         return not member.lower().endswith("description")
 
-    async def record(self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None) -> None:
+    async def record(
+        self, rejection: AwsError | None = None, details: Mapping[str, str] | None = None, resource: str = ""
+    ) -> None:
         """Writes this API call to the audit trail. Raises AwsError if that fails.
 
         `rejection` is the error if the call was rejected. `details` has values to record in addition to the parameters.
         A call that is rejected after it was recorded gets a second record with the same request id. Any other
         repetition does nothing.
         """
-        if self._is_recorded and (rejection is None or not self._can_record_rejection):
+        if not (self._can_record_success if rejection is None else self._can_record_rejection):
             return
-        self._is_recorded = True
+        if rejection is None:
+            self._can_record_success = False
         self._can_record_rejection = False  # stays so if the trail is unavailable, or the caller would wait twice
         self._details.update(details or {})
         parameters = {
@@ -323,7 +363,9 @@ class ApiCall:
             for name, value in {**self.parameters, **self._details}.items()
             if self.is_recorded(name)
         }
-        await self._recorder.record_call(self.call, self.session, rejection=rejection, parameters=parameters)
+        await self._recorder.record_call(
+            self.call, self.session, resource=resource, rejection=rejection, parameters=parameters
+        )
         self._can_record_rejection = rejection is None
 
 

@@ -1,4 +1,4 @@
-"""Decides what a session may do, based on the policies of its role or user. Does no I/O.
+"""Decides what a caller may do, based on the policies of its role or user. Does no I/O.
 
 Nothing is allowed by default, and an explicit deny always wins. Session policies and permissions boundaries only
 restrict: what they do not allow is denied. There is one exception: if a user's permissions boundary does not mention a
@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import datetime
 import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
+from sixfold.gateway import permissions
 from sixfold.gateway.aws import account
 from sixfold_functions.iam.directory import (
     ACCOUNT,
@@ -36,6 +39,24 @@ _TYPES = {
     sessions.FEDERATED: "FederatedUser",
 }
 _ROOT_VERDICT = document.Verdict(True, "the account's root")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Caller:
+    """Who makes a call, and from where. No field has a default, because policies can depend on each of them."""
+
+    session: sessions.Session
+    source_ip: str
+    """The client's address; empty only for a call without a connection."""
+    is_tls: bool
+    """Whether the connection is encrypted, by TLS or SSH."""
+    region: str
+    """The region that the client asked for; empty if it named none."""
+
+    @classmethod
+    def without_connection(cls, session: sessions.Session, region: str = "") -> Caller:
+        """Returns the caller of a call that has no address and no TLS, such as that of a pipeline or a simulation."""
+        return cls(session=session, source_ip="", is_tls=False, region=region)
 
 
 def format_user_id(session: sessions.Session) -> str:
@@ -85,24 +106,51 @@ def find_entity(directory: Directory, session: sessions.Session) -> Role | User 
     return role
 
 
-def permits(
-    directory: Directory,
-    session: sessions.Session,
+def authorize(
+    caller: Caller, action: str, resource: str, context: Context, *, directory: Directory, now_s: float
+) -> document.Verdict:
+    """Decides whether the caller's policies allow `action` on `resource`. The operator may do everything.
+
+    Every permission check goes through this function. `context` has the values of condition keys. The caller's own
+    values, such as its ARN and its address, override them.
+
+    If the caller's role or user was deleted, nothing is allowed. The result's field `denied` is True if the rejection
+    is final: no KMS key policy or grant can allow the request either.
+    """
+    verdict = _evaluate(caller, document.Request(action, resource, context), directory, now_s)
+    if verdict.allowed:
+        permissions.report_allowed(action, resource)
+    return verdict
+
+
+def simulate(
+    caller: Caller,
     action: str,
     resource: str,
     context: Context,
+    *,
+    directory: Directory,
+    now_s: float,
+    extra_policies: Sequence[NamedPolicy] = (),
+) -> document.Verdict:
+    """Returns what `authorize` would decide if `context` overrode the caller's values. It allows no real call.
+
+    `extra_policies` count as policies of the caller's role or user.
+    """
+    request = document.Request(action, resource, context)
+    return _evaluate(caller, request, directory, now_s, overrides=context, extra_policies=extra_policies)
+
+
+def _evaluate(
+    caller: Caller,
+    request: document.Request,
+    directory: Directory,
     now_s: float,
     *,
-    is_simulation: bool = False,
+    overrides: Context | None = None,
+    extra_policies: Sequence[NamedPolicy] = (),
 ) -> document.Verdict:
-    """Decides whether the session's policies allow `action` on `resource`. The operator may do everything.
-
-    `context` has the values of condition keys. The session's own values, such as its ARN, override them. If
-    `is_simulation` is True, the values in `context` override the session's values instead.
-
-    If the session's role or user was deleted, nothing is allowed. The result's field `denied` is True if the rejection
-    is final: no KMS key policy or grant can allow the request either.
-    """
+    session = caller.session
     if session.kind == sessions.ROOT:
         return _ROOT_VERDICT
     try:
@@ -116,9 +164,9 @@ def permits(
             denied=True,
             source="session policy",
         )
-    session_context = build_principal_context(directory, session, now_s)
-    request_context = {**session_context, **context} if is_simulation else {**context, **session_context}
-    request = document.Request(action, resource, request_context)
+    identity_policies = [*identity_policies, *extra_policies]
+    session_context = build_principal_context(directory, caller, now_s)
+    request = request._replace(context={**request.context, **session_context, **(overrides or {})})
     verdict = (
         _ROOT_VERDICT
         if _is_root_federation(session)
@@ -178,16 +226,16 @@ def collect_policies(directory: Directory, session: sessions.Session) -> Policie
     return Policies(directory.get_policies(entity), directory.get_boundary(entity), session_policies)
 
 
-def list_condition_values(directory: Directory, session: sessions.Session, key: str, now_s: float) -> list[str]:
+def list_condition_values(directory: Directory, caller: Caller, key: str, now_s: float) -> list[str]:
     """Returns all values that the session's policies list for the condition key `key`.
 
     Policy variables in these values are replaced.
     """
     try:
-        identity_policies, boundary, session_policies = collect_policies(directory, session)
+        identity_policies, boundary, session_policies = collect_policies(directory, caller.session)
     except (InvalidEntryError, document.MalformedPolicyError):
         return []
-    context = condition_keys.fold_keys(build_principal_context(directory, session, now_s))
+    context = condition_keys.fold_keys(build_principal_context(directory, caller, now_s))
     statements = (
         statement
         for named_policy in (*identity_policies, *session_policies, *([boundary] if boundary else []))
@@ -209,14 +257,13 @@ def _is_root_federation(session: sessions.Session) -> bool:
     return session.kind == sessions.FEDERATED and not session.user
 
 
-def build_principal_context(
-    directory: Directory, session: sessions.Session, now_s: float
-) -> dict[str, tuple[str, ...]]:
+def build_principal_context(directory: Directory, caller: Caller, now_s: float) -> dict[str, tuple[str, ...]]:
     """Returns the condition keys that describe the caller and the call."""
+    session = caller.session
     context = {
         f"{condition_keys.TAG}{name}": values for name, values in merge_principal_tags(directory, session).items()
     }
-    context |= call_condition_keys(now_s, session.source_ip, session.region, by_tls=session.by_tls)
+    context |= call_condition_keys(now_s, caller.source_ip, caller.region, by_tls=caller.is_tls)
     context["aws:PrincipalArn"] = (format_principal_arn(session),)
     context["aws:PrincipalAccount"] = context["aws:ResourceAccount"] = (ACCOUNT,)
     context["aws:PrincipalIsAWSService"] = context["aws:ViaAWSService"] = ("false",)
@@ -247,9 +294,7 @@ def merge_principal_tags(directory: Directory, session: sessions.Session) -> dic
     }
 
 
-def call_condition_keys(
-    now_s: float, source_ip: str = "", region: str = "", *, by_tls: bool = False
-) -> dict[str, tuple[str, ...]]:
+def call_condition_keys(now_s: float, source_ip: str, region: str, *, by_tls: bool) -> dict[str, tuple[str, ...]]:
     """Returns the policy condition keys of every request: time, region, use of TLS and, if known, source address."""
     context: dict[str, tuple[str, ...]] = {
         "aws:CurrentTime": (format_time(now_s),),

@@ -25,14 +25,16 @@ from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
-from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller_session
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.authorization import (
+    Caller,
+    authorize,
     build_principal_context,
     format_session_arn,
     list_arns,
     list_condition_values,
-    permits,
+    simulate,
 )
 from sixfold_functions.iam.directory import (
     FRESH_S,
@@ -73,6 +75,7 @@ __all__ = [
     "USER",
     "ApiCall",
     "CallRecorder",
+    "Caller",
     "Credentials",
     "Directory",
     "DirectoryView",
@@ -85,6 +88,7 @@ __all__ = [
     "StsError",
     "associate_profile",
     "assume_role",
+    "authorize",
     "bind_pipeline_name",
     "build_principal_context",
     "build_session",
@@ -101,7 +105,7 @@ __all__ = [
     "format_role_arn",
     "format_session_arn",
     "generate_access_key_id",
-    "get_caller_session",
+    "get_caller",
     "get_principal_id",
     "get_session_id",
     "has_profile",
@@ -115,9 +119,9 @@ __all__ = [
     "mint",
     "open_directory",
     "open_token",
-    "permits",
     "read_directory",
     "register_issuer",
+    "simulate",
     "trusts_service",
 ]
 

@@ -6,6 +6,7 @@ grants.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -77,17 +78,17 @@ def build_session(
 
 
 def explain(
-    directory: Directory, session: sessions.Session, action: str, resource: str, context: Context, now_s: float
+    directory: Directory, caller: authorization.Caller, action: str, resource: str, context: Context, now_s: float
 ) -> Explanation:
-    """Explains why `session` may or may not do `action` on `resource`.
+    """Explains why `caller` may or may not do `action` on `resource`.
 
     Raises InvalidEntryError if a policy is missing or invalid.
     """
-    identity_policies, boundary, session_policies = authorization.collect_policies(directory, session)
+    identity_policies, boundary, session_policies = authorization.collect_policies(directory, caller.session)
     role = directory.roles.get(resource.rpartition("/")[2])
     if action == trust_policy.ASSUME and role is not None:
         context = {**condition_keys.from_resource_tags(role.event.tags), **context}
-    request = Request(action, resource, {**authorization.build_principal_context(directory, session, now_s), **context})
+    request = Request(action, resource, {**authorization.build_principal_context(directory, caller, now_s), **context})
     granting = [(f"identity policy {named_policy.label}", named_policy.policy) for named_policy in identity_policies]
     restricting = [
         (
@@ -100,17 +101,17 @@ def explain(
         restricting.append((f"permissions boundary {boundary.label}", boundary.policy))
     findings = policy_explain.evaluate_statements([*granting, *restricting], request)
     missing = tuple(policy_explain.find_missing_keys([*granting, *restricting], request))
-    verdict = authorization.permits(directory, session, action, resource, context, now_s, is_simulation=True)
+    verdict = authorization.simulate(caller, action, resource, context, directory=directory, now_s=now_s)
     if action != trust_policy.ASSUME:
         return Explanation(
             verdict.allowed, _format_reason(verdict.allowed, findings, bool(restricting)), tuple(findings), missing
         )
-    return _explain_assume_role(directory, session, resource, context, now_s, findings, missing)
+    return _explain_assume_role(directory, caller, resource, context, now_s, findings, missing)
 
 
 def _explain_assume_role(
     directory: Directory,
-    session: sessions.Session,
+    simulated: authorization.Caller,
     resource: str,
     context: Context,
     now_s: float,
@@ -118,8 +119,11 @@ def _explain_assume_role(
     missing: tuple[str, ...],
 ) -> Explanation:
     overrides = {name: tuple(values) for name, values in context.items()}
-    caller = assume_role.build_session_caller(directory, session, now_s)
-    caller = caller._replace(context={**caller.context, **overrides})
+    caller = assume_role.build_session_caller(directory, simulated, now_s)
+    caller = caller._replace(
+        context={**caller.context, **overrides},
+        authorize=functools.partial(authorization.simulate, simulated, directory=directory, now_s=now_s),
+    )
     try:
         role = directory.roles.get(parse_role_name(resource))
     except AwsError as rejection:
@@ -130,7 +134,9 @@ def _explain_assume_role(
     request = Request(trust_policy.ASSUME, resource, caller.context, (*caller.principals, account))
     findings = [*findings, *policy_explain.evaluate_statements([("trust policy", role.trust)], request)]
     allowed = assume_role.is_permitted(role, caller, trust_policy.ASSUME, overrides)
-    return Explanation(allowed, _format_reason(allowed, findings, bool(session.policies)), tuple(findings), missing)
+    return Explanation(
+        allowed, _format_reason(allowed, findings, bool(simulated.session.policies)), tuple(findings), missing
+    )
 
 
 _RESTRICTING_SOURCES = ("session policy", "permissions boundary")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 import os
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 from starlette.requests import Request
@@ -19,14 +19,14 @@ from sixfold import clock as clocks
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, get_status, load_model
+from sixfold.gateway.aws.service import get_status, load_model
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam import admin
 from sixfold_functions.iam.api.instance_profiles import PASSED_TO
 from sixfold_functions.iam.api.service import IamService
-from sixfold_functions.iam.api_call import ApiCall, CallRecorder, Tags
+from sixfold_functions.iam.api_call import ApiCall, CallRecorder
 from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsage, get_session_keys
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
@@ -52,11 +52,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     gateway.on_signed.append(AccessKeyUsage(gateway.process).record_use)
     gateway.on_rejected.append(sts.record_unknown_operation)
     recorder = CallRecorder(gateway.process, "/gateway/dashboard")
-
-    async def permit(call: Call, resource: str, tags: Tags, context: Mapping[str, tuple[str, ...]]) -> None:
-        await ApiCall(gateway.process, call, recorder).authorize(resource, tags=tags, context=context)
-
-    gateway.permissions.append(permit)
+    gateway.authorizers.append(lambda call: ApiCall(gateway.process, call, recorder))
 
     async def create_operator_session(request: Request) -> Response:
         try:

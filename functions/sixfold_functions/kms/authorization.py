@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 
+from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import GrantChanged, KeyChanged
 from sixfold_functions.kms import key_store, key_types
@@ -107,6 +108,7 @@ def get_usable_key(call: Call, usage: str = "", *, key_ref: str | None = None, a
     cache = call.service.decision_cache
     cached = None if cache is None else cache.get(call.caller, cache_key)
     if isinstance(cached, KeyChanged):
+        permissions.report_allowed(f"kms:{action}", key_store.format_key_arn(cached))
         return cached
     lookup = find(call, key_ref)
     key = authorize(call, lookup, action)
@@ -124,18 +126,33 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
     cache = call.service.decision_cache
     is_cached = cache is not None and lookup.key is not None and cache.get(call.caller, (action, lookup.arn))
     if not is_cached and (verdict := _find_denial(call, lookup, action, build_conditions(call, lookup))) is not None:
+        # The ARN of the key would show that the alias exists.
+        resource = key_store.format_arn_prefix(call.region.name) + lookup.alias if lookup.alias else lookup.arn
         raise AwsError(
             "AccessDeniedException",
-            f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {lookup.arn} "
+            f"User: {call.caller.arn} is not authorized to perform: kms:{action} on resource: {resource} "
             f"{verdict.format_rejection(f'kms:{action}')}",
         )
     if lookup.key is None:
         if lookup.alias:
             raise AwsError("NotFoundException", f"Alias {lookup.arn} is not found.")
         raise AwsError("NotFoundException", f"Key '{lookup.arn}' does not exist")
+    permissions.report_allowed(f"kms:{action}", lookup.arn)  # the key policy or a grant alone can allow it
     # Expired material is unusable immediately. Storing the key without it would destroy it, which needs certainty.
     now_ms = call.service.clock_guard.compute_certain_now_ms() if call.is_mutating else call.service.now_ms
     return key_store.without_expired_material(lookup.key, now_ms)
+
+
+def authorize_retirement(call: Call, lookup: KeyLookup, *, is_named_in_grant: bool) -> None:
+    """Checks the permission for RetireGrant. Raises AwsError, with the same error as for an unknown grant.
+
+    A principal that the grant names needs no Allow, but an explicit Deny applies to it too.
+    """
+    action = "kms:RetireGrant"
+    verdict = _evaluate_policies(call, lookup, action, build_conditions(call, lookup))
+    if verdict.explicit or not (verdict.allowed or is_named_in_grant):
+        raise cross_account_error(call)
+    permissions.report_allowed(action, lookup.arn)
 
 
 def authorize_without_key(call: Call, resource: str = "*", extra_context: Context | None = None) -> None:
@@ -147,7 +164,7 @@ def authorize_without_key(call: Call, resource: str = "*", extra_context: Contex
     action = f"kms:{call.operation}"
     context = {"kms:CallerAccount": (key_store.ACCOUNT,), **tag_condition_keys(call), **(extra_context or {})}
     context |= request_condition_keys(call.operation, call.parameters)
-    if not (verdict := call.caller.permits(action, resource, context)).allowed:
+    if not (verdict := call.caller.authorize(action, resource, context)).allowed:
         raise AwsError(
             "AccessDeniedException",
             f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
@@ -174,7 +191,7 @@ def is_allowed_by_policy(call: Call, lookup: KeyLookup, action: str) -> bool:
 
 def _evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict:
     """Returns the combined decision of the caller's own policies and the key policy."""
-    identity_verdict = call.caller.permits(action, lookup.arn, context)
+    identity_verdict = call.caller.authorize(action, lookup.arn, context)
     if identity_verdict.denied or lookup.key is None:
         return identity_verdict
     principals = [Principal("AWS", arn) for arn in call.caller.get_matching_arns(lookup.key.principal_ids)]
@@ -188,9 +205,9 @@ def _evaluate_policies(call: Call, lookup: KeyLookup, action: str, context: Cont
         return account._replace(source=_KEY_POLICY)
     if direct.allowed:
         return direct._replace(conditional=conditional)
-    return (
-        identity_verdict._replace(conditional=conditional) if account.allowed else account._replace(source=_KEY_POLICY)
-    )
+    if account.allowed or not identity_verdict.allowed:  # a caller without permission gets the reason of an unknown key
+        return identity_verdict._replace(conditional=conditional)
+    return account._replace(source=_KEY_POLICY)
 
 
 _KEY_POLICY = "resource-based policy"

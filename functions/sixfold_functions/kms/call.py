@@ -31,7 +31,7 @@ class Caller:
     subject: str
     issued_at_s: int
     secret: str
-    permits: Callable[[str, str, Context], Verdict]
+    authorize: Callable[[str, str, Context], Verdict]
     """Evaluates the caller's own policies for (action, resource ARN, condition keys)."""
     context: Context = field(default_factory=dict)
     """Condition keys that describe the caller."""

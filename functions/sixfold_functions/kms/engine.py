@@ -54,10 +54,15 @@ class _BlockingWorkError(Exception):
 
 
 class AuthenticatedSession(NamedTuple):
-    """A verified session and its secret key."""
+    """A verified caller and the secret key of its session."""
 
-    session: identity.Session
+    caller: identity.Caller
     secret: str
+
+    @property
+    def session(self) -> identity.Session:
+        """The caller's session."""
+        return self.caller.session
 
     def __repr__(self) -> str:
         return f"AuthenticatedSession({self.session.access_key_id})"
@@ -81,8 +86,14 @@ class KeyEngine:
         """Decrypts the session token in a request. Returns the session with its secret key. Raises AwsError."""
         keys = self._load_session_keys()
         session = identity.open_token(keys, request.access_key_id, request.session_token)
-        session = msgspec.structs.replace(session, region=request.region)
-        return AuthenticatedSession(session, identity.derive_secret(keys, session.access_key_id))
+        # A request that a client published itself has no address and no TLS. The gateway seals both into the token.
+        caller = identity.Caller(
+            session=session,
+            source_ip=session.forwarded_source_ip,
+            is_tls=session.is_forwarded_from_tls,
+            region=request.region,
+        )
+        return AuthenticatedSession(caller, identity.derive_secret(keys, session.access_key_id))
 
     def create_operator_session(self, name: str) -> AuthenticatedSession:
         """Creates a session with the operator's (root) identity, for one KMS call that the system itself makes.
@@ -98,15 +109,20 @@ class KeyEngine:
             issued_at_s=now_s,
             expires_at_s=now_s + OPERATOR_SESSION_S,
         )
-        return self.with_secret(session)
+        return self.with_secret(identity.Caller.without_connection(session))
 
-    def with_secret(self, session: identity.Session) -> AuthenticatedSession:
-        """Returns `session` together with its secret access key. Raises AwsError."""
-        return AuthenticatedSession(session, identity.derive_secret(self._load_session_keys(), session.access_key_id))
+    def with_secret(self, caller: identity.Caller) -> AuthenticatedSession:
+        """Returns `caller` together with its secret access key. Raises AwsError."""
+        secret = identity.derive_secret(self._load_session_keys(), caller.session.access_key_id)
+        return AuthenticatedSession(caller, secret)
 
     def sign_request(self, request: KeyRequested, authenticated: AuthenticatedSession) -> KeyRequested:
         """Returns `request` signed with the credentials of the given session. Raises AwsError."""
-        credentials = identity.mint(self._load_session_keys(), authenticated.session, os.urandom)
+        caller = authenticated.caller
+        session = msgspec.structs.replace(
+            caller.session, forwarded_source_ip=caller.source_ip, is_forwarded_from_tls=caller.is_tls
+        )
+        credentials = identity.mint(self._load_session_keys(), session, os.urandom)
         unsigned = msgspec.structs.replace(
             request,
             access_key_id=credentials.access_key_id,
@@ -129,7 +145,7 @@ class KeyEngine:
 
     def build_caller(self, authenticated: AuthenticatedSession) -> Caller:
         """Returns the caller that a session represents, with its current permissions."""
-        session = authenticated.session
+        caller, session = authenticated.caller, authenticated.session
         return Caller(
             arn=identity.format_session_arn(session),
             kind=KINDS.get(session.kind, "AssumedRole"),
@@ -138,32 +154,28 @@ class KeyEngine:
             subject=session.subject,
             issued_at_s=session.issued_at_s,
             secret=authenticated.secret,
-            permits=lambda action, resource, context: identity.permits(
-                self._directory.directory, session, action, resource, context, self._clock.now()
+            authorize=lambda action, resource, context: identity.authorize(
+                caller, action, resource, context, directory=self._directory.directory, now_s=self._clock.now()
             ),
             get_conditions=lambda: identity.build_principal_context(
-                self._directory.directory, session, self._clock.now()
+                self._directory.directory, caller, self._clock.now()
             ),
             names=identity.list_arns(session),
             unique_id=session.principal_id,
             access_key_id=session.access_key_id,
         )
 
-    def get_caller(self, session: identity.Session, source_ip: str, region: str, *, by_tls: bool) -> Caller:
+    def get_caller(self, session: identity.Session, source_ip: str, region: str, *, is_tls: bool) -> Caller:
         """Returns the Caller object for a session, from a cache if possible.
 
         Requests with the same session and address get the same object, because authorization results are cached per
         object.
         """
-        cache_key = id(session), source_ip, region, by_tls
+        cache_key = id(session), source_ip, region, is_tls
         cached = self._callers.get(cache_key)
         if cached is None:
-            cached = (
-                session,
-                self.build_caller(
-                    AuthenticatedSession(session.with_call_context(source_ip, region, by_tls=by_tls), "")
-                ),
-            )
+            caller = identity.Caller(session=session, source_ip=source_ip, is_tls=is_tls, region=region)
+            cached = (session, self.build_caller(AuthenticatedSession(caller, "")))
             if len(self._callers) >= CALLERS_MAX:
                 del self._callers[next(iter(self._callers))]
             self._callers[cache_key] = cached  # keeps a reference to the session, so that its id() is not reused

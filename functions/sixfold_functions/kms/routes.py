@@ -17,12 +17,13 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
-from sixfold.gateway import Gateway, Route
+from sixfold.gateway import Gateway, Route, permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
+from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
 from sixfold_functions.kms import aws_json, key_store, signed_requests
 from sixfold_functions.kms.audit import records
@@ -124,7 +125,8 @@ class KeyService:
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
-        return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.handle))
+        delegated = permissions.Delegated("sixfold_functions.kms.operations.table.run")
+        return Service(aws_json.SERVICE, dict.fromkeys(OPERATIONS, self.handle), dict.fromkeys(OPERATIONS, delegated))
 
     async def close(self) -> None:
         """Stops listening for replies to the KMS requests that this gateway has sent over the bus."""
@@ -236,7 +238,7 @@ def _identify_caller(call: Call, engine: KeyEngine) -> Caller:
     """Identifies who sent a read-only KMS API call. Raises AwsError."""
     session = None if call.principal is None else call.principal.session
     if isinstance(session, Session) and session.temporary:
-        return engine.get_caller(session, call.source_ip, call.region, by_tls=call.is_tls)
+        return engine.get_caller(session, call.source_ip, call.region, is_tls=call.is_tls)
     return engine.build_caller(
         _authenticate(call, engine)
     )  # a user's session is a new object for each call and cannot be cached
@@ -254,8 +256,9 @@ def _authenticate(call: Call, engine: KeyEngine) -> AuthenticatedSession:
         session = engine.create_operator_session(principal.name).session
     else:
         raise AwsError("AccessDeniedException", "This credential cannot be used for KMS; sign with an access key")
-    # Include the properties of the call, because policies can use them as condition keys.
-    return engine.with_secret(session.with_call_context(call.source_ip, call.region, by_tls=call.is_tls))
+    return engine.with_secret(
+        identity.Caller(session=session, source_ip=call.source_ip, is_tls=call.is_tls, region=call.region)
+    )
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:

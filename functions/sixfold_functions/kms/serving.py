@@ -67,7 +67,7 @@ def build_audit_record(
         caller,
         event_id=chains.derive_event_id(ctx),
         time_ms=clocks.now_ms(ctx.clock),
-        source_ip=authenticated.session.source_ip if authenticated and caller else "",
+        source_ip=authenticated.caller.source_ip if authenticated and caller else "",
         key_arn=key_arn,
         error=error,
     )

@@ -15,7 +15,7 @@ from sixfold_events.types.deploy import (
     DeploymentStopRequested,
 )
 from sixfold_events.types.git import CommitStatusPosted, GitCatalogChanged, GitPushed, PullRequestChanged
-from sixfold_events.types.iam import RoleDefined
+from sixfold_events.types.iam import IamCallRecorded, RoleDefined
 from sixfold_events.types.pipeline import (
     ActionReported,
     ActionRequested,
@@ -121,7 +121,7 @@ async def _follow_repository(machine: PipelineStateMachine, request: requests.Re
 @function(
     name="pipeline.task",
     on=ActionRequested,
-    emits=[ActionReported, ActionRequested, DeploymentRequested],
+    emits=[ActionReported, ActionRequested, DeploymentRequested, IamCallRecorded],
     reads=[RoleDefined, GitCatalogChanged, DeployCatalogChanged, PipelineCatalogChanged, PipelineStatusChanged],
     concurrency=8,
     timeout_s=tasks.TIMEOUT_S + 60,
@@ -171,7 +171,7 @@ async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
 @function(
     name="pipeline.build",
     on=BuildRequested,
-    emits=[ActionReported],
+    emits=[ActionReported, IamCallRecorded],
     reads=[PipelineProgressed, RoleDefined, GitCatalogChanged],
     ordering="none",
     concurrency=8,
@@ -190,7 +190,7 @@ async def build(request: BuildRequested, ctx: Context) -> None:
 @function(
     name="pipeline.invoke",
     on=ActionRequested,
-    emits=[ActionReported],
+    emits=[ActionReported, IamCallRecorded],
     reads=[RoleDefined, PipelineStatusChanged],
     ordering="none",
     concurrency=16,

@@ -10,10 +10,13 @@ Source: AWS CodePipeline User Guide, "Cross-service confused deputy prevention".
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Mapping
 
 from sixfold import errors
+from sixfold.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.unique_ids import to_repository_id
 from sixfold_functions.git import client as git
@@ -80,12 +83,24 @@ async def require(
             f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
-    directory = await iam.read_directory(process, age_s_max=iam.FRESH_S)
-    if not iam.permits(directory, session, action, resource, context or {}, process.clock.now()).allowed:
-        name = work.role_arn.rpartition("/")[2]
+    service, _, operation = action.partition(":")
+    call = Call(
+        request_id=str(uuid.uuid4()),
+        service=service,
+        operation=operation,
+        parameters={"pipelineName": work.pipeline},
+        principal=Principal(session.kind, session.role, session),
+        source_ip="",  # a pipeline has no connection
+        user_agent="pipeline",
+        region="",
+        is_tls=False,
+    )
+    try:
+        await iam.ApiCall(process, call, iam.CallRecorder(process, "/pipeline")).authorize(resource, context=context)
+    except AwsError as error:
         raise DeniedError(
-            f"the policies of role {name} do not allow {action} on {resource}; an operator can change them"
-        )
+            f"the policies of role {session.role} do not allow {action} on {resource}; an operator can change them"
+        ) from error
 
 
 async def require_on_repository(process: Process, work: Work, action: str, repository: str) -> None:

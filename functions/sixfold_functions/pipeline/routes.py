@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 from starlette.requests import Request
@@ -10,6 +9,7 @@ from starlette.responses import Response, StreamingResponse
 
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.permissions import Permission
 from sixfold.gateway.problems import Problem
 from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam
@@ -28,7 +28,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     """Registers CodePipeline's API at the gateway. Returns the HTTP routes for logs, artifacts and webhooks."""
     frame.serve(gateway, service.CODEPIPELINE)
     path, principal_kinds = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
-    log = Route(path=path, endpoint=_LogEndpoint(gateway).read, allow=principal_kinds)
+    permission = Permission((READ_LOG,), (catalog.to_arn("*"),))
+    log = Route(path=path, endpoint=_LogEndpoint(gateway).read, allow=principal_kinds, permission=permission)
     return (log, *artifact_store.routes(gateway), *webhooks.routes(gateway), *connections.routes(gateway))
 
 
@@ -86,6 +87,4 @@ class _LogEndpoint:
         try:
             await api.authorize(catalog.to_arn(name), action=READ_LOG, tags=tags)
         except AwsError as rejection:
-            with contextlib.suppress(AwsError):
-                await api.record(rejection)
-            raise Problem(403, rejection.message) from None
+            raise Problem(403 if rejection.code == "AccessDeniedException" else 503, rejection.message) from None

@@ -11,12 +11,13 @@ Source: AWS IAM User Guide, "IAM JSON policy elements: Condition operators".
 from __future__ import annotations
 
 import datetime
+import functools
 import ipaddress
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
 from typing import NamedTuple
 
-from sixfold_functions.policy import condition_keys, wildcards
+from sixfold_functions.policy import arns, condition_keys, wildcards
 from sixfold_functions.policy.wildcards import matches
 
 Context = Mapping[str, Sequence[str]]
@@ -88,8 +89,8 @@ def _is_in_network(value: str, expected: str) -> bool:
 
 
 def _split_arn(text: str) -> Sequence[str] | None:
-    parts = wildcards.split(text, ":", ARN_PARTS - 1)
-    return parts if len(parts) == ARN_PARTS and parts[0] == "arn" else None
+    parts = wildcards.split(text, ":", arns.PARTS - 1)
+    return parts if len(parts) == arns.PARTS and parts[0] == "arn" else None
 
 
 def _matches_arn(value: str, expected: str) -> bool:
@@ -138,8 +139,6 @@ OPERATORS: Mapping[str, Operator] = {
     "NumericGreaterThanEquals": Operator(_build_numeric_test(lambda left, right: left >= right)),
 }
 
-ARN_PARTS = 6
-
 _FORMS: Sequence[tuple[str, str, Callable[[str], bool]]] = (
     ("Numeric", "a number", lambda text: not _parse_number(text).is_nan()),
     ("Bool", "true or false", lambda text: text.lower() in ("true", "false")),
@@ -154,6 +153,9 @@ _FORMS: Sequence[tuple[str, str, Callable[[str], bool]]] = (
 POSITIVE_STRINGS = ("StringEquals", "StringLike")
 POSITIVE_ARNS = (*POSITIVE_STRINGS, "ArnEquals", "ArnLike")
 """Operators with which a trust policy can restrict who is trusted."""
+
+_SOURCE_ARN = condition_keys.fold("aws:SourceArn")
+"""The key whose value is an ARN of a resource, so that string operators compare ARNs too."""
 
 _SETS = ("ForAnyValue:", "ForAllValues:")
 
@@ -211,8 +213,12 @@ def evaluate(condition: Condition, context: Context) -> bool:
             return if_exists
         return if_exists or operator.negated or quantifier == "ForAllValues:"
 
+    test = operator.test
+    if name.startswith("Arn") or condition_keys.fold(condition.key) == _SOURCE_ARN:
+        test = functools.partial(arns.matches_any_form, test=test)
+
     def matches(value: str) -> bool:
-        return any(operator.test(value, expected) for expected in condition.values) is not operator.negated
+        return any(test(value, expected) for expected in condition.values) is not operator.negated
 
     if quantifier == "ForAllValues:" or (not quantifier and operator.negated):
         return all(matches(value) for value in request_values)

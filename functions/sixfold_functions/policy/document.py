@@ -22,7 +22,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sixfold_functions.policy import condition_keys, conditions, wildcards
+from sixfold_functions.policy import arns, condition_keys, conditions, wildcards
 from sixfold_functions.policy.conditions import Condition, Context, split
 from sixfold_functions.policy.wildcards import matches
 
@@ -145,12 +145,16 @@ def resolve_statement(statement: Statement, context: Context) -> Statement:
 def _applies_to(statement: Statement, request: Request) -> bool:
     """Returns whether a statement's action, resource and principal match. Its conditions are not checked."""
     action = any(matches(request.action, pattern, ignore_case=True) for pattern in statement.actions)
-    resource = any(matches(request.resource, pattern) for pattern in statement.resources)
     return (
         action is not statement.negated_actions
-        and (not statement.resources or resource is not statement.negated_resources)
+        and (not statement.resources or names_resource(statement, request.resource) is not statement.negated_resources)
         and (not statement.principals or _matches_principal(statement.principals, request.principals))
     )
+
+
+def names_resource(statement: Statement, resource: str) -> bool:
+    """Returns whether the statement's Resource or NotResource has a pattern for `resource`, in any form of its ARN."""
+    return any(arns.matches_any_form(resource, pattern, matches) for pattern in statement.resources)
 
 
 def _matches_principal(principals: Sequence[Principal], caller: Collection[Principal]) -> bool:

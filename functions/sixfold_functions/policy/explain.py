@@ -9,7 +9,14 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from sixfold_functions.policy import condition_keys, conditions
-from sixfold_functions.policy.document import EVERYONE, Effect, Policy, Request, Statement, resolve_statement
+from sixfold_functions.policy.document import (
+    EVERYONE,
+    Policy,
+    Request,
+    Statement,
+    names_resource,
+    resolve_statement,
+)
 from sixfold_functions.policy.wildcards import matches
 
 LISTED_VALUES_MAX = 5
@@ -40,20 +47,12 @@ def evaluate_statements(policies: Iterable[tuple[str, Policy]], request: Request
     ]
 
 
-def decide(findings: Iterable[Finding]) -> str:
-    """Returns the combined decision in AWS's terms: explicitDeny, allowed or implicitDeny."""
-    applying = [finding.effect for finding in findings if finding.applies]
-    if Effect.DENY.value in applying:
-        return "explicitDeny"
-    return "allowed" if applying else "implicitDeny"
-
-
 def _describe_mismatches(statement: Statement, request: Request) -> Iterator[str]:
     statement = resolve_statement(statement, request.context)
     action = any(matches(request.action, pattern, ignore_case=True) for pattern in statement.actions)
     if action is statement.negated_actions:
         yield f"its {'NotAction' if action else 'Action'} is {_format_values(statement.actions)}"
-    resource = any(matches(request.resource, pattern) for pattern in statement.resources)
+    resource = names_resource(statement, request.resource)
     if statement.resources and resource is statement.negated_resources:
         yield f"its {'NotResource' if resource else 'Resource'} is {_format_values(statement.resources)}"
     principals = statement.principals

@@ -24,7 +24,7 @@ from sixfold.functions import AnyFunction
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Service
+from sixfold.gateway.aws.service import Call
 from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.publisher import Publisher
@@ -68,8 +68,10 @@ RUNNING_MAX = 64
 
 def invoke_routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
     """Creates the HTTP route for AWS Lambda's Invoke operation. `functions` maps names to the functions to invoke."""
-    service = Service("lambda", {"Invoke": _Invoker(gateway, functions).handle})
-    return rest.routes(service, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
+    handlers = {"Invoke": _Invoker(gateway, functions).handle}
+    return rest.routes(
+        "lambda", handlers, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX
+    )
 
 
 def get_function(name: str, functions: Mapping[str, AnyFunction], qualifier: str = "") -> AnyFunction:
@@ -175,8 +177,7 @@ def build_configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Rou
         return response | ({"NextMarker": page[-1]} if len(remaining) > len(page) else {})
 
     handlers = {"GetFunction": get, "GetFunctionConfiguration": get_configuration, "ListFunctions": list_functions}
-    service = Service("lambda", handlers)
-    return rest.routes(service, body_bytes_max=BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
+    return rest.routes("lambda", handlers, body_bytes_max=BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
 
 
 def to_configuration(function: AnyFunction) -> dict[str, Any]:

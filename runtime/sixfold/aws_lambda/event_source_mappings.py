@@ -28,7 +28,7 @@ from sixfold.files.lock import FileLock
 from sixfold.functions import AnyFunction, Batch, Retry
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Service
+from sixfold.gateway.aws.service import Call
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -432,9 +432,12 @@ def routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route
         "ListEventSourceMappings": operations.list,
         "UpdateEventSourceMapping": operations.update,
     }
-    service = Service("lambda", handlers)
     return rest.routes(
-        service, body_bytes_max=BODY_BYTES_MAX, invalid_code=api.INVALID, arn_prefix=execution_environment.ARN_PREFIX
+        "lambda",
+        handlers,
+        body_bytes_max=BODY_BYTES_MAX,
+        invalid_code=api.INVALID,
+        arn_prefix=execution_environment.ARN_PREFIX,
     )
 
 

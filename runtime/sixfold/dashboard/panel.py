@@ -21,7 +21,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
-from sixfold.gateway.routes import Tags
+from sixfold.gateway.routes import Authorizer, Tags
 
 ActionCallback = Callable[[str], Awaitable[object]]
 """Carries out an action. It gets the text that the person typed, and may return a sentence for them."""
@@ -85,7 +85,7 @@ class View:
         aws_service = next(candidate for candidate in self.context.gateway.aws if candidate.name == name)
         if not aws_service.validates:
             validation.check(service.load_model(name).operation_model(operation).input_shape, parameters)
-        return await aws_service.handlers[operation](self.build_call(name, operation, region, **parameters))
+        return await aws_service.invoke(self.build_call(name, operation, region, **parameters))
 
     async def get(self, path: str) -> bytes:
         """Returns the body of a GET route of the gateway. Raises Problem."""
@@ -109,14 +109,13 @@ class View:
     async def require(
         self, action: str, resource: str = "*", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
     ) -> None:
-        """Raises AwsError unless the caller's policies allow `action` on a resource with `tags`."""
+        """Raises AwsError unless the caller's policies allow `action` on a resource with `tags`. Audits a denial."""
         if self.is_operator:
             return
-        if not self.context.gateway.permissions:
+        if not self.context.gateway.authorizers:
             raise AwsError("AccessDenied", "without the capability iam, only the operator has permissions")
-        name, _, operation = action.partition(":")
-        for check in self.context.gateway.permissions:
-            await check(self.build_call(name, operation), resource, tags, context or {})
+        for authorizer in self._open_authorizers(action):
+            await authorizer.authorize(resource, tags=tags, context=context)
 
     async def is_allowed(
         self, action: str, resource: str = "*", tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
@@ -125,13 +124,21 @@ class View:
 
         Use it to choose what to show. The API checks each call again.
         """
+        if self.is_operator:
+            return True
         question = repr((action, resource, tags, context))
         if question not in self._verdicts:
-            try:
-                await self.require(action, resource, tags, context)
-            except AwsError:
-                self._verdicts[question] = False
-        return self._verdicts.setdefault(question, True)
+            verdicts = [
+                await authorizer.is_allowed(resource, tags=tags, context=context)
+                for authorizer in self._open_authorizers(action)
+            ]
+            self._verdicts[question] = bool(verdicts) and all(verdicts)
+        return self._verdicts[question]
+
+    def _open_authorizers(self, action: str) -> list[Authorizer]:
+        name, _, operation = action.partition(":")
+        call = self.build_call(name, operation)
+        return [open_authorizer(call) for open_authorizer in self.context.gateway.authorizers]
 
     async def is_offered(self, panel: Panel) -> bool:
         """Returns whether a panel is in the caller's menu."""

@@ -25,6 +25,7 @@ from sixfold.gateway.auth import Authentication
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.guard import Guard
 from sixfold.gateway.host_names import HostNames
+from sixfold.gateway.permissions import NoPermission
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.gateway.signed_requests import SignatureAuthenticator
 from sixfold.process import Process
@@ -53,7 +54,10 @@ def create_app(
     if gateway.aws:
         # Public, because the endpoint authorizes each operation itself. First, because routes are tried in order.
         routes.insert(0, Route(path="/", endpoint=aws.handle, methods=("POST",), public=True))
-        routes.append(Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user")))
+        no_permission = NoPermission("the response is always an error")
+        routes.append(
+            Route(path="/", endpoint=aws.reject_get, allow=("operator", "role", "user"), permission=no_permission)
+        )
     names = HostNames(os.environ, url)
     verifier = Verifier(process.data_dir, process.clock)
     signatures = SignatureAuthenticator(verifier, process.clock, gateway.signers, gateway.on_signed)

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from sixfold import capability
 from sixfold.catalog import Catalog
 from sixfold.gateway.function_monitor import FunctionMonitor
+from sixfold.gateway.permissions import Filtered
 from sixfold.gateway.routes import Gateway, Route, Signer
 
 BODY_BYTES_MAX = 64 * 1024
@@ -42,5 +43,12 @@ def routes(context: DashboardContext) -> list[Route]:
     path, methods = "/dashboard/{path:path}", ("GET", "POST", "DELETE")
     return [
         Route(path="/dashboard", endpoint=redirect, public=True),
-        Route(path=path, endpoint=handle, methods=methods, public=True, body_bytes_max=BODY_BYTES_MAX),
+        Route(
+            path=path,
+            endpoint=handle,
+            methods=methods,
+            public=True,
+            body_bytes_max=BODY_BYTES_MAX,
+            permission=Filtered("panels, rows and actions"),
+        ),
     ]

@@ -1,4 +1,4 @@
-"""Enforces the rules of a route after authentication: who may call it, and the size of the body."""
+"""Enforces the rules of a route after authentication: who may call it, its permission, and the size of the body."""
 
 from __future__ import annotations
 
@@ -6,12 +6,16 @@ from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sixfold.credentials import Principal
+from sixfold.gateway.permissions import DecisionCheck
 from sixfold.gateway.problems import Problem
 from sixfold.gateway.routes import Route
 
 
 class Guard:
-    """ASGI middleware for one route. Rejects callers that the route does not allow, and too large bodies."""
+    """ASGI middleware for one route. Rejects callers that the route does not allow, and too large bodies.
+
+    It replaces a successful response by a server error if the route's declared permission was not allowed.
+    """
 
     def __init__(self, app: ASGIApp, route: Route) -> None:
         self._app = app
@@ -27,7 +31,20 @@ class Guard:
             if length.isdigit() and int(length) > limit:
                 raise _too_large_error(limit)
             receive = _limit_body(receive, limit)
-        await self._app(scope, receive, send)
+        if route.permission is None:
+            await self._app(scope, receive, send)
+            return
+        with DecisionCheck(route.path, route.permission) as check:
+            await self._app(scope, receive, _send_after_decision(send, check))
+
+
+def _send_after_decision(send: Send, check: DecisionCheck) -> Send:
+    async def verify_and_send(message: Message) -> None:
+        if message["type"] == "http.response.start" and message["status"] < 400:
+            check.verify()
+        await send(message)
+
+    return verify_and_send
 
 
 def _describe_caller(principal: Principal | None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -12,6 +12,7 @@ from starlette.types import Scope
 
 from sixfold.credentials import Principal
 from sixfold.functions import AnyFunction
+from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 
@@ -39,8 +40,23 @@ SignedCallback = Callable[[Principal, str, str], Awaitable[None]]
 """Callback for each request with a valid signature, before the response: (principal, service, region)."""
 
 Tags = Mapping[str, str] | Iterable[Mapping[str, str]]
-Permission = Callable[["Call", str, Tags, Mapping[str, tuple[str, ...]]], Awaitable[None]]
-"""(call, resource, its tags, condition keys) → None. Raises `AwsError` if the caller's policies do not allow it."""
+
+POLICY_KINDS = ("user", "role", "federated")
+"""Kinds of principals whose permissions come from policies."""
+
+
+class Authorizer(Protocol):
+    """Checks the permissions of one call. `context` has the values of condition keys."""
+
+    async def authorize(
+        self, resource: str, *, tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
+    ) -> None:
+        """Raises AwsError unless the call is allowed on `resource`, which has `tags`. Audits a denial."""
+
+    async def is_allowed(
+        self, resource: str, *, tags: Tags = (), context: Mapping[str, tuple[str, ...]] | None = None
+    ) -> bool:
+        """Returns whether the call would be allowed. Audits nothing."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +73,15 @@ class Route:
     """Whether no credential is needed: for health checks, and for calls with their own proof (a web identity token)."""
     body_bytes_max: int | None = BODY_BYTES_MAX
     """Larger request bodies get 413. None for bodies that are streamed and never completely in memory."""
+    permission: Declaration | None = None
+    """What a caller's policies must allow. Required if `allow` has users or roles."""
+
+    def __post_init__(self) -> None:
+        if self.permission is None and any(kind in POLICY_KINDS for kind in self.allow):
+            raise ValueError(
+                f"users or roles can call {self.path}, but it declares no permission; set `permission` to a "
+                "Permission, NoPermission or Filtered"
+            )
 
 
 @dataclass(frozen=True)
@@ -83,7 +108,7 @@ class Gateway:
     """Checks of user names and passwords in addition to the bootstrap credential. They are tried in order."""
     on_signed: list[SignedCallback] = field(default_factory=list)
     """Callbacks awaited for each authenticated signed request. See `on_start`."""
-    permissions: list[Permission] = field(default_factory=list)
+    authorizers: list[Callable[[Call], Authorizer]] = field(default_factory=list)
     """Checks of policies. The dashboard asks them what it may offer."""
     sources: list[metrics.MetricSource] = field(default_factory=list)
     """Additional sources for `/metrics`. See `on_start`."""

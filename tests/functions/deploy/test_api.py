@@ -103,7 +103,7 @@ def test_the_documented_policy_deploys_to_its_group_and_no_more(cloud: Cloud) ->
     cloud.api.update_deployment_group(
         applicationName=application, currentDeploymentGroupName=name, newDeploymentGroupName="new"
     )
-    assert "/new because" in rejection(api.get_deployment, deploymentId=created)[1]
+    assert rejection(api.get_deployment, deploymentId=created)[0] == "AccessDeniedException"
     deny = {"Effect": "Deny", "Action": "*", "Resource": f"{ARN}application:{application}"}
     elsewhere = cloud.caller({"Action": "codedeploy:*", "Resource": "*"}, deny, region="eu-north-1")
     assert "explicit deny" in rejection(elsewhere.delete_application, applicationName=application)[1]

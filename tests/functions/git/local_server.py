@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import socket
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
@@ -28,9 +28,11 @@ from sixfold.process import Process
 from sixfold_events import cloudevents
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.git import GitCatalogChanged, GitPushed
+from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import routes
 from sixfold_functions.git.capability import capability
 from sixfold_functions.git.settings import GitSettings
+from sixfold_functions.iam.topics import CALLS
 
 TOPIC = TopicSpec(name="git.pushed", partitions=2)
 
@@ -38,6 +40,18 @@ TOPIC = TopicSpec(name="git.pushed", partitions=2)
 async def hang(records: object) -> None:
     """Instead of a bus's `publish`: never ends."""
     await asyncio.Event().wait()
+
+
+@contextlib.contextmanager
+def replace_publish(bus: Bus, effect: Any) -> Iterator[mock.AsyncMock]:
+    """Gives the bus's `publish` the side effect `effect`, except for the audit record that precedes a push."""
+    original, replacement = bus.publish, mock.AsyncMock(side_effect=effect)
+
+    async def publish(records: Any) -> Any:
+        return await (original if records[0].topic == CALLS.name else replacement)(records)
+
+    with mock.patch.object(bus, "publish", publish):
+        yield replacement
 
 
 @contextlib.asynccontextmanager
@@ -60,7 +74,13 @@ async def run_gateway(process: Process, served_capability: Capability) -> AsyncI
 @contextlib.asynccontextmanager
 async def serve_git(data_dir: Path, bus: Bus, *, settings: GitSettings | None = None) -> AsyncIterator[str]:
     """The URL of a gateway for Git."""
-    process = Process(name="gateway", data_dir=data_dir, registry=TypeRegistry([GitPushed, GitCatalogChanged]), bus=bus)
+    process = Process(
+        name="gateway",
+        data_dir=data_dir,
+        registry=TypeRegistry([GitPushed, GitCatalogChanged, IamCallRecorded]),
+        bus=bus,
+    )
+    await bus.create_topics([CALLS])
     credentials.bootstrap(data_dir)
     with mock.patch.object(routes, "GitSettings", return_value=settings or GitSettings()):
         async with run_gateway(process, capability) as url:
@@ -83,7 +103,7 @@ async def read_pushes(bus: Bus) -> list[tuple[str, GitPushed]]:
 async def main(data_dir: Path, publish: Any) -> None:
     async with open_bus(data_dir=data_dir) as bus:
         await bus.create_topics([TOPIC])
-        with mock.patch.object(bus, "publish", publish or bus.publish):
+        with replace_publish(bus, publish or bus.publish):
             async with serve_git(data_dir, bus) as url:
                 sys.stdout.write(f"{url}\n")
                 sys.stdout.flush()

@@ -6,7 +6,6 @@ import asyncio
 import shutil
 import subprocess
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import structlog
@@ -83,7 +82,7 @@ async def test_a_killed_gateway_publishes_the_event_later(
 
 
 async def test_the_log_may_delay_the_event(git: Git, directory: Path, bus: Bus, repositories: GitRepositories) -> None:
-    with mock.patch.object(bus, "publish", side_effect=BusUnavailableError("the log takes nothing now")):
+    with local_server.replace_publish(bus, BusUnavailableError("the log takes nothing now")):
         with pytest.raises(GitFailedError, match=r"git\.pushed events are delayed"):
             await git("push", "origin", "main", cwd=directory)
         assert repositories.list_refs("web") == {REF: await git.head(directory)}
@@ -200,7 +199,7 @@ async def test_an_invalid_response_is_harmless(
 async def test_a_call_that_times_out_while_it_publishes_loses_no_event(git: Git, data_dir: Path, bus: Bus) -> None:
     async with local_server.serve_git(data_dir, bus, settings=GitSettings(call_timeout_s=3)) as url:
         directory = await git.create_working_copy("work", f"{url}/git/web")
-        with mock.patch.object(bus, "publish", side_effect=local_server.hang) as publish:
+        with local_server.replace_publish(bus, local_server.hang) as publish:
             pushing = asyncio.create_task(git("push", "origin", "main", cwd=directory))
             await eventually(lambda: publish.called, "the push waits for the log")
         with pytest.raises(GitFailedError):

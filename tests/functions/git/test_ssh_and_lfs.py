@@ -23,6 +23,7 @@ import pytest_asyncio
 import structlog
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
+from tests.functions.git import local_server
 from tests.functions.git.git_client import Git, GitFailedError
 from tests.functions.git.test_access import allow, create_user
 from tests.functions.iam import principals
@@ -182,7 +183,7 @@ async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str
     await git("fetch", "origin", cwd=directory)
     assert team.repositories.list_refs(name) == before
     await team.run_command("unarchive", name)
-    failing = mock.patch.object(team.system.bus, "publish", side_effect=BusUnavailableError("down"))
+    failing = local_server.replace_publish(team.system.bus, BusUnavailableError("down"))
     with failing, pytest.raises(GitFailedError, match="events are delayed"):
         await git("push", "origin", "main", cwd=directory)
 

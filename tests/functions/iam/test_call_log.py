@@ -128,7 +128,7 @@ async def test_a_call_that_ends_in_a_fault_is_recorded(tmp_path: Path) -> None:
 
     async with open_process(tmp_path) as process:
         parameters = {**ASSUME, "WebIdentityToken": "a.b.c"}
-        call = Call("call", "sts", "AssumeRoleWithWebIdentity", parameters, None, "127.0.0.1", "a test", "")
+        call = Call("call", "sts", "AssumeRoleWithWebIdentity", parameters, None, "127.0.0.1", "a test", "", False)
         with pytest.raises(OSError, match="no entropy"):
             await StsService(process, broken).assume_role_with_web_identity(call)
         assert [record.error_code for record in await read_calls(process)] == ["InternalFailure"]

@@ -93,8 +93,9 @@ def test_request_context_cannot_override_the_principal() -> None:
     directory, admin = Directory(), format_role_arn("admin")
     directory.apply(role({"StringEquals": {"aws:PrincipalArn": admin}}))
     context = {"aws:PrincipalArn": (admin,)}
-    assert not authorization.permits(directory, session(), "kms:Decrypt", "*", context, 0).allowed
-    assert authorization.permits(directory, session(), "kms:Decrypt", "*", context, 0, is_simulation=True).allowed
+    caller = authorization.Caller.without_connection(session())
+    assert not authorization.authorize(caller, "kms:Decrypt", "*", context, directory=directory, now_s=0).allowed
+    assert authorization.simulate(caller, "kms:Decrypt", "*", context, directory=directory, now_s=0).allowed
 
 
 @pytest.mark.parametrize("older", [session(role="gone"), session(principal_id="AROAOLD")], ids=["gone", "made again"])
@@ -102,7 +103,8 @@ def test_a_session_ends_with_its_role_whatever_else_allows_it(older: sessions.Se
     """A key's policy or a grant may still name the role."""
     directory = Directory()
     directory.apply(role({}))
-    assert authorization.permits(directory, older, "kms:Decrypt", "*", {}, 0).denied
+    caller = authorization.Caller.without_connection(older)
+    assert authorization.authorize(caller, "kms:Decrypt", "*", {}, directory=directory, now_s=0).denied
 
 
 @pytest.mark.parametrize(("kind", "final"), [(sessions.USER, False), (sessions.FEDERATED, True)])
@@ -127,7 +129,8 @@ def test_key_policy_can_bypass_the_boundary_of_a_user_but_not_of_its_federated_s
     )
     name, user = ("u", "") if kind == sessions.USER else ("guest", "u")
     bounded_session = session(kind, role="", principal_id="id", policies=(allow_all,), name=name, user=user)
-    verdict = authorization.permits(directory, bounded_session, "kms:Decrypt", "*", {}, 0)
+    caller = authorization.Caller.without_connection(bounded_session)
+    verdict = authorization.authorize(caller, "kms:Decrypt", "*", {}, directory=directory, now_s=0)
     assert (verdict.allowed, verdict.denied) == (False, final)
 
 

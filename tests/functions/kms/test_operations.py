@@ -41,18 +41,18 @@ def caller(role: str = "", verdict: document.Verdict = ALLOWED) -> Caller:
         subject="s",
         issued_at_s=0,
         secret="s",
-        permits=lambda *_: verdict,
+        authorize=lambda *_: verdict,
     )
 
 
 def recording_caller(checks: list[Any], verdict: document.Verdict = ALLOWED) -> Caller:
     """A session of `r`; what its own policies are asked (action, resource, context) is kept in `checks`."""
 
-    def permits(*check: Any) -> document.Verdict:
+    def authorize(*check: Any) -> document.Verdict:
         checks.append(check)
         return verdict
 
-    return dataclasses.replace(caller("r"), permits=permits)
+    return dataclasses.replace(caller("r"), authorize=authorize)
 
 
 @dataclasses.dataclass

@@ -175,7 +175,6 @@ def as_list(value: Any) -> list[Any]:
 
 CASES, REQUESTS = 10_000, 5
 """Cases in all, and with the same policies."""
-DECISIONS = {(True, False): "allowed", (False, True): "explicitDeny", (False, False): "implicitDeny"}
 ROOT = "arn:aws:iam::000000000000:root"
 ROLES = ("arn:aws:iam::000000000000:role/a", "arn:aws:iam::000000000000:role/b/c")
 ACTIONS = ("kms:Decrypt", "kms:Encrypt", "kms:GenerateDataKey", "kms:GetKeyPolicy", "KMS:decrypt")
@@ -301,7 +300,8 @@ def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
         verdicts[expected] += 1
         if number % 20 == 0 and not of_key:  # the explanation agrees, too
             findings = explain.evaluate_statements([("p", parsed) for parsed in policies], request)
-            assert explain.decide(findings) == DECISIONS[expected], (number, documents, request)
+            effects = {finding.effect for finding in findings if finding.applies}
+            assert (effects == {"Allow"}, "Deny" in effects) == expected, (number, documents, request)
             assert all(finding.applies != bool(finding.misses) for finding in findings)
     assert min(verdicts[True, False], verdicts[False, True], verdicts[False, False]) > CASES // 20, verdicts
     assert {conditions.split(operator)[1] for operator in operators} == {*conditions.OPERATORS, "Null"}

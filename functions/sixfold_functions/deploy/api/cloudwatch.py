@@ -116,6 +116,8 @@ async def _describe_alarm(request: Request, alarm: Alarm) -> Result:
 
 
 async def _delete(request: Request) -> Result:
+    if not request.parameters["AlarmNames"]:
+        await request.authorize(_format_arn("*"))
     names = [name for name in dict.fromkeys(request.parameters["AlarmNames"]) if await _authorize_alarm(request, name)]
     await request.commit(*(catalog.ALARMS.delete(name) for name in names))
     return {}

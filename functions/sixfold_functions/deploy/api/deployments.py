@@ -218,9 +218,10 @@ async def _authorize_deployment(
 ) -> DeploymentChanged | None:
     """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
     deployment = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
-    if deployment is not None:
-        await request.authorize_group(*_get_current_names(request, deployment))
-    elif not _ID.fullmatch(deployment_id):
+    names = ("*", "*") if deployment is None else _get_current_names(request, deployment)
+    label = f"the deployment group of deployment {deployment_id[:ECHO_CHARS_MAX]}, if there is one"
+    await request.authorize_group(*names, shown_as=label)
+    if deployment is None and not _ID.fullmatch(deployment_id):
         message = f"Specified DeploymentId is not in the valid format: {deployment_id[:ECHO_CHARS_MAX]}"
         raise AwsError("InvalidDeploymentIdException", message)
     return deployment

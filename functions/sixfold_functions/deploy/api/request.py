@@ -33,8 +33,7 @@ ECHO_CHARS_MAX = 200
 def build_arn(kind: str, name: str) -> str:
     """Returns the ARN of a CodeDeploy resource, for a permission check.
 
-    The ARN always has the system's region, not the request's. All regions share the same resources here. Otherwise a
-    caller could avoid a Deny statement by signing the request for another region.
+    All regions share the same resources, so a policy can name it with any region (`policy/arns.py`).
     """
     return f"arn:aws:codedeploy:{account.REGION}:{account.ACCOUNT}:{kind}:{name}"
 
@@ -70,11 +69,13 @@ class Request(ApiRequest[Catalog]):
         )
         return application
 
-    async def authorize_group(self, application: str, name: str, *, action: str = "") -> Group | None:
+    async def authorize_group(
+        self, application: str, name: str, *, action: str = "", shown_as: str = ""
+    ) -> Group | None:
         """Checks the caller's permission for the deployment group `name`. Returns the group, or None if missing."""
         group = self.catalog.find_group(application, name)
         arn = build_arn("deploymentgroup", f"{application}/{name}")
-        await self.authorize(arn, action=action, tags=group.tags if group else {})
+        await self.authorize(arn, action=action, tags=group.tags if group else {}, shown_as=shown_as)
         return group
 
     # The catalog.

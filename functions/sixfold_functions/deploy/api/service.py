@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any, ParamSpec, TypeVar
 
 from botocore.model import OperationModel
 
-from sixfold.gateway import Gateway
+from sixfold.gateway import Gateway, permissions
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
@@ -26,7 +27,7 @@ from sixfold_functions.deploy.api import (
     revisions,
     tags,
 )
-from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request
+from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -39,6 +40,21 @@ _OPERATIONS: Mapping[str, Operation[Request]] = {
     **instances.OPERATIONS,
     **revisions.OPERATIONS,
     **tags.OPERATIONS,
+}
+
+_APPLICATION, _GROUP = build_arn("application", "*"), build_arn("deploymentgroup", "*")
+_declare = functools.partial(permissions.declare, "codedeploy")
+_DECLARATIONS = {
+    **_declare([*applications.OPERATIONS, *revisions.OPERATIONS], _APPLICATION),
+    **_declare(configs.OPERATIONS, build_arn("deploymentconfig", "*")),
+    **_declare([*deployments.OPERATIONS, *groups.OPERATIONS], _GROUP),
+    **_declare(instances.OPERATIONS, build_arn("instance", "*")),
+    **_declare(tags.OPERATIONS, _APPLICATION, _GROUP),
+    **_declare(["ListDeploymentGroups"], _APPLICATION),
+    **_declare(
+        ["DeleteGitHubAccountToken", "DeleteResourcesByExternalId", "ListGitHubAccountTokenNames"],
+        permissions.NO_RESOURCE,
+    ),
 }
 
 _REQUIRED: Mapping[str, tuple[str, str]] = {
@@ -136,6 +152,7 @@ CODEDEPLOY = frame.Api(
     name="codedeploy",
     addresses=(Address("json", "CodeDeploy_20141006"),),
     operations=_OPERATIONS,
+    declarations=_DECLARATIONS,
     store=catalog.STORE,
     request_type=Request,
     source=SOURCE,
@@ -145,6 +162,7 @@ CLOUDWATCH = frame.Api(
     name="cloudwatch",
     addresses=(Address("json", "GraniteServiceVersion20100801"), Address("query", "2010-08-01")),
     operations=cloudwatch.OPERATIONS,
+    declarations=permissions.declare("cloudwatch", cloudwatch.OPERATIONS, "arn:aws:cloudwatch:*:alarm:*"),
     store=catalog.STORE,
     request_type=Request,
     source=SOURCE,

@@ -312,7 +312,7 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
     offer = functools.partial(view.action, about=pull["revisionId"])
     actions, caller_arn = (
         [],
-        iam.format_session_arn(iam.get_caller_session(view.build_call("codecommit", "GetPullRequest"), 0)),
+        iam.format_session_arn(iam.get_caller(view.build_call("codecommit", "GetPullRequest"), 0).session),
     )
     if caller_arn != pull["authorArn"] and await _is_allowed(view, "UpdatePullRequestApprovalState", name):
         label, state = ("Revoke approval", "REVOKE") if caller_arn in approvers else ("Approve", "APPROVE")

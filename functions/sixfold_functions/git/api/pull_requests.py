@@ -14,7 +14,7 @@ import msgspec
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.catalog import Change
-from sixfold_functions.git import access, merge
+from sixfold_functions.git import merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
     ECHO_CHARS_MAX,
@@ -76,11 +76,8 @@ async def authorize_owner(
     name = "*"
     if entry is not None:
         name = pull_requests.get_current_name(request.repositories, entry) or name
-    try:
-        return await request.authorize_repository(name, ref=ref)
-    except AwsError as rejection:
-        hidden = f"the repository of {label[:ECHO_CHARS_MAX]}, if there is one,"
-        raise AwsError(rejection.code, rejection.message.replace(access.arn(name), hidden)) from None
+    shown_as = f"the repository of {label[:ECHO_CHARS_MAX]}, if there is one"
+    return await request.authorize_repository(name, ref=ref, shown_as=shown_as)
 
 
 async def load_current(request: CodeCommitRequest, *, is_merge: bool = False) -> tuple[Repository, PullRequest]:

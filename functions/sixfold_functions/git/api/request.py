@@ -75,10 +75,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         return member not in _UNRECORDED and super().is_recorded(member)
 
     def arn(self, name: str) -> str:
-        """Returns the ARN of a repository for a response, with the caller's region.
-
-        Policies use the system's region instead.
-        """
+        """Returns the ARN of a repository for a response, with the caller's region."""
         return f"arn:aws:codecommit:{self.call.region or account.REGION}:{account.ACCOUNT}:{name}"
 
     # Repositories.
@@ -93,7 +90,9 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         except (client.RepositoryNotFoundError, client.RepositoryNameError):
             return None
 
-    async def authorize_repository(self, name: str, *, action: str = "", ref: str = "") -> Repository | None:
+    async def authorize_repository(
+        self, name: str, *, action: str = "", ref: str = "", shown_as: str = ""
+    ) -> Repository | None:
         """Checks that the caller may do `action` on the repository `name` and, if `ref` is given, on that git ref.
 
         Returns the repository, or None if it does not exist.
@@ -101,7 +100,11 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         repository = self.find(name)
         tags = repository.settings.tags if repository else {}
         await self.authorize(
-            access.arn(name), action=action, tags=tags, context={access.REFERENCES: (ref,)} if ref else {}
+            access.arn(name),
+            action=action,
+            tags=tags,
+            context={access.REFERENCES: (ref,)} if ref else {},
+            shown_as=shown_as,
         )
         return repository
 
@@ -156,7 +159,7 @@ class CodeCommitRequest(ApiRequest[Catalog]):
 
         Call it before storing git objects, so that a rejected change stores none.
         """
-        await refs.check(self.process, self.call.principal, repository.name, ref, change)
+        await refs.check(self, repository.name, ref, change)
 
     async def move(
         self,
@@ -176,12 +179,11 @@ class CodeCommitRequest(ApiRequest[Catalog]):
         """
         try:
             await refs.update(
-                self.process,
+                self,
                 repository.name,
                 ref,
                 old or NO_COMMIT,
                 new or NO_COMMIT,
-                principal=self.call.principal,
                 change=change,
                 on_allowed=lambda: self.record(details={"ref": ref, "old": old, "new": new}),
             )

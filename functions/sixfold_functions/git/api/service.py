@@ -8,12 +8,13 @@ from typing import Any
 
 from botocore.model import ListShape, OperationModel, Shape, StructureShape
 
+from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold_functions.aws import frame
 from sixfold_functions.aws.operation import Operation
-from sixfold_functions.git import catalog, client, refs
+from sixfold_functions.git import access, catalog, client, refs
 from sixfold_functions.git.api import (
     approval_rules,
     branches,
@@ -37,6 +38,22 @@ _OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     **merges.OPERATIONS,
     **pull_requests.OPERATIONS,
     **repositories.OPERATIONS,
+}
+
+_WITHOUT_REPOSITORY = (
+    "CreateApprovalRuleTemplate",
+    "DeleteApprovalRuleTemplate",
+    "GetApprovalRuleTemplate",
+    "ListApprovalRuleTemplates",
+    "ListRepositories",
+    "ListRepositoriesForApprovalRuleTemplate",
+    "UpdateApprovalRuleTemplateContent",
+    "UpdateApprovalRuleTemplateDescription",
+    "UpdateApprovalRuleTemplateName",
+)
+_DECLARATIONS = {
+    **permissions.declare("codecommit", _OPERATIONS, access.ANY_REPOSITORY),
+    **permissions.declare("codecommit", _WITHOUT_REPOSITORY, permissions.NO_RESOURCE),
 }
 
 _SUBJECTS: Mapping[str, tuple[str, ...]] = {
@@ -141,6 +158,7 @@ CODECOMMIT = frame.Api(
     name="codecommit",
     addresses=(Address("json", "CodeCommit_20150413"),),
     operations=_OPERATIONS,
+    declarations=_DECLARATIONS,
     store=catalog.STORE,
     request_type=CodeCommitRequest,
     source=SOURCE,

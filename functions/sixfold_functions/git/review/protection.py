@@ -10,10 +10,9 @@ from __future__ import annotations
 import fnmatch
 from typing import Literal
 
-from sixfold.credentials import Principal
-from sixfold.process import Process
 from sixfold_functions.git import access, catalog, client, reflog
 from sixfold_functions.git.review.entries import PROTECTIONS, Protection
+from sixfold_functions.iam import client as iam
 
 RefChange = Literal["create", "update", "delete", "force", "merge"]
 """How a ref changes. `merge` is only for a pull request that meets its requirements, not for a merge of branches."""
@@ -47,19 +46,17 @@ def find_for_ref(git_catalog: catalog.Catalog, repository_id: str, ref: str) -> 
     )
 
 
-async def get_rejection_reason(
-    process: Process, principal: Principal | None, repository: str, ref: str, change: RefChange
-) -> str:
-    """Returns why `principal` may not change `ref` of the repository with this name; empty if it may. Raises BusError."""
+async def get_rejection_reason(call: iam.ApiCall, repository: str, ref: str, change: RefChange) -> str:
+    """Returns why the caller may not change `ref` of the repository with this name; empty if it may. Raises BusError."""
     if f"{ref}/".startswith(HIDDEN_REFS):
         return f"refs under {HIDDEN_REFS} belong to the server; push to a branch or a tag"
     if change == "merge":
         return ""
-    repository_id = client.GitRepositories(process.data_dir).get_id(repository)
-    if find_for_ref(await catalog.STORE.read(process), repository_id, ref) is None:
+    repository_id = client.GitRepositories(call.process.data_dir).get_id(repository)
+    if find_for_ref(await catalog.STORE.read(call.process), repository_id, ref) is None:
         return ""
-    has_policies = principal is not None and principal.kind != "operator"
-    if has_policies and await access.GitPermissions(process).is_allowed(principal, BYPASS, repository, ref):
+    has_policies = call.session.kind != iam.ROOT
+    if has_policies and await access.is_allowed(call, BYPASS, repository, ref):
         return ""
     if change == "update" and ref.startswith("refs/heads/"):
         return f"{ref} is protected; push to another branch, then open a pull request with `sixfold pr create`"
@@ -67,6 +64,6 @@ async def get_rejection_reason(
     return f"{ref} is protected; to {verb} it, you need {BYPASS} in an IAM policy, or `sixfold git unprotect`"
 
 
-async def may_force(process: Process, principal: Principal | None, repository: str, ref: str) -> bool:
+async def may_force(call: iam.ApiCall, repository: str, ref: str) -> bool:
     """Returns whether the protections allow an update of `ref` that is not a fast-forward."""
-    return not await get_rejection_reason(process, principal, repository, ref, "force")
+    return not await get_rejection_reason(call, repository, ref, "force")

@@ -6,7 +6,6 @@ Source of the statuses' paths and JSON: GitHub's REST API, "Commit statuses".
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Literal, TypeVar
@@ -240,24 +239,24 @@ def _build_json_response(content: object, status: int = 200) -> Response:
 
 
 _Handler = Callable[[_ReviewCall], Awaitable[Response]]
-_ROUTES: tuple[tuple[str, str, str, _Handler], ...] = (
-    ("POST", "statuses/{revision}", "PostCommitStatus", _post_status),
-    ("GET", "commits/{revision:path}/statuses", "ListCommitStatuses", _list_statuses),
-    ("GET", "commits/{revision:path}/status", "GetCommitStatus", _get_combined_status),
-    ("GET", "protections", "ListProtections", _list_protections),
-    ("PUT", "protections", "PutProtection", _protect),
-    ("DELETE", "protections", "DeleteProtection", _unprotect),
-    ("GET", "pulls/{number}/checks", "GetPullRequestChecks", _get_checks),
-    ("GET", "pulls/{number}/diff", "GetPullRequestDiff", _get_diff),
+_ROUTES: tuple[tuple[str, str, str, str, _Handler], ...] = (
+    ("POST", "statuses/{revision}", "PostCommitStatus", POST_STATUS, _post_status),
+    ("GET", "commits/{revision:path}/statuses", "ListCommitStatuses", access.PULL, _list_statuses),
+    ("GET", "commits/{revision:path}/status", "GetCommitStatus", access.PULL, _get_combined_status),
+    ("GET", "protections", "ListProtections", access.PULL, _list_protections),
+    ("PUT", "protections", "PutProtection", PROTECT, _protect),
+    ("DELETE", "protections", "DeleteProtection", PROTECT, _unprotect),
+    ("GET", "pulls/{number}/checks", "GetPullRequestChecks", "codecommit:GetPullRequest", _get_checks),
+    ("GET", "pulls/{number}/diff", "GetPullRequestDiff", access.PULL, _get_diff),
 )
-"""Method, path below `/git/<name>/`, name in the audit trail, and handler."""
+"""Method, path below `/git/<name>/`, name in the audit trail, action in policies, and handler."""
 
 
 def routes(gateway: Gateway) -> list[Route]:
     """Returns the HTTP routes for code review. The audit trail records each change and each call that IAM denies."""
     recorder = iam.CallRecorder(gateway.process, SOURCE)
 
-    def build_route(method: str, path: str, operation: str, handler: _Handler) -> Route:
+    def build_route(method: str, path: str, operation: str, action: str, handler: _Handler) -> Route:
         async def handle(request: Request) -> Response:
             call = _ReviewCall(gateway.process, recorder, request, operation)
             try:
@@ -267,13 +266,16 @@ def routes(gateway: Gateway) -> list[Route]:
             except AwsError as rejection:
                 if rejection.code != "AccessDeniedException":
                     raise Problem(503, rejection.message) from None
-                with contextlib.suppress(AwsError):
-                    await call.api.record(rejection)
                 raise Problem(403, rejection.message) from None
 
         full_path = f"/git/{{repository}}/{path}"
         return Route(
-            path=full_path, endpoint=handle, methods=(method,), allow=access.KINDS, body_bytes_max=BODY_BYTES_MAX
+            path=full_path,
+            endpoint=handle,
+            methods=(method,),
+            allow=access.KINDS,
+            body_bytes_max=BODY_BYTES_MAX,
+            permission=access.declare(action),
         )
 
     return [build_route(*spec) for spec in _ROUTES]

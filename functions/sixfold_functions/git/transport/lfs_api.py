@@ -17,10 +17,11 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from sixfold import errors
 from sixfold.gateway import Route
+from sixfold.gateway.permissions import NoPermission
 from sixfold_functions.git import access
 from sixfold_functions.git.storage.errors import LfsObjectError
 from sixfold_functions.git.transport.service import ClientDisconnectedError, GitService, RequestError, to_http_status
-from sixfold_functions.git.transport.smart_http import RequestBody, get_repository_name
+from sixfold_functions.git.transport.smart_http import RequestBody, get_repository_name, open_call
 
 MEDIA_TYPE = "application/vnd.git-lfs+json"
 BODY_BYTES_MAX = 1 << 20
@@ -53,12 +54,19 @@ class LfsApi:
 
     def routes(self, prefix: str) -> list[Route]:
         """Returns the routes. `prefix` is the URL path of a repository, with the placeholder `{repository}`."""
+        pull, push = access.declare(access.PULL), access.declare(access.PUSH)
         table = (
-            ("objects/batch", ("POST",), self._handle_batch, BODY_BYTES_MAX),
-            ("objects/verify", ("POST",), self._verify, BODY_BYTES_MAX),
-            ("objects/{oid}", ("GET",), self._download, BODY_BYTES_MAX),
-            ("objects/{oid}", ("PUT",), self._upload, None),
-            ("locks{rest:path}", ("GET", "POST"), _reject_locks, BODY_BYTES_MAX),
+            ("objects/batch", ("POST",), self._handle_batch, BODY_BYTES_MAX, access.declare(access.PULL, access.PUSH)),
+            ("objects/verify", ("POST",), self._verify, BODY_BYTES_MAX, push),
+            ("objects/{oid}", ("GET",), self._download, BODY_BYTES_MAX, pull),
+            ("objects/{oid}", ("PUT",), self._upload, None, push),
+            (
+                "locks{rest:path}",
+                ("GET", "POST"),
+                _reject_locks,
+                BODY_BYTES_MAX,
+                NoPermission("the response is always an error"),
+            ),
         )
         return [
             Route(
@@ -67,12 +75,18 @@ class LfsApi:
                 methods=methods,
                 allow=access.KINDS,
                 body_bytes_max=bytes_max,
+                permission=permission,
             )
-            for path, methods, endpoint, bytes_max in table
+            for path, methods, endpoint, bytes_max, permission in table
         ]
 
     async def _admit(self, request: Request, *, writes: bool) -> Path:
-        return await self._service.admit(request.scope.get("principal"), get_repository_name(request), writes=writes)
+        """Checks the caller's permission, and returns the repository's directory. Audits the transfer of an object."""
+        call, name = open_call(self._service, request, writes=writes), get_repository_name(request)
+        path = await self._service.admit(call, name, writes=writes)
+        if oid := request.path_params.get("oid"):
+            await access.record(call, name, lfsObject=oid)
+        return path
 
     async def _handle_batch(self, request: Request) -> Response:
         batch = await _decode_body(request, BatchRequest)

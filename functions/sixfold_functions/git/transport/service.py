@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.credentials import Principal
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_functions.git import access, catalog
 from sixfold_functions.git.maintenance import RepositoryMaintenance
@@ -40,11 +40,13 @@ EVENTS_DELAYED_MESSAGE = (
     "sixfold: the refs are updated, but the git.pushed events are delayed because the event bus is unavailable; "
     "pipelines start as soon as the events are published"
 )
+RECORDED_REFS_MAX = 10
+"""Maximum number of refs in the audit record of a push. The `git.pushed` events have all of them."""
 _VERSION_2 = "version=2"
 _STATUS = (
     (access.ForbiddenError, 403),
     (RepositoryNotFoundError | RepositoryNameError, 404),
-    (RepositoryBusyError | BusError, 503),
+    (RepositoryBusyError | BusError | access.AuditUnavailableError, 503),
 )
 
 
@@ -139,6 +141,11 @@ class GitChild:
             await asyncio.wait([task])
 
 
+def get_operation(*, writes: bool) -> str:
+    """Returns the name of a fetch or a push in the audit trail, which is CodeCommit's."""
+    return "GitPush" if writes else "GitPull"
+
+
 def to_http_status(error: errors.SixfoldError) -> int:
     """Returns the HTTP status code for an error in a git fetch or push; 500 for an unexpected error."""
     if isinstance(error, RequestError):
@@ -150,7 +157,7 @@ def to_http_status(error: errors.SixfoldError) -> int:
 class Exchange:
     """One fetch or push: the caller, the request stream, and the functions that send the response."""
 
-    principal: Principal | None
+    call: iam.ApiCall
     repository: str
     protocol: str
     """The client's `GIT_PROTOCOL`."""
@@ -173,7 +180,7 @@ class GitService:
         self.settings = settings = repositories.settings
         self._process = process
         self._maintenance = maintenance
-        self._permissions = access.GitPermissions(process)
+        self._recorder = iam.CallRecorder(process, "/gateway/git")
         self._fetches = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(settings.fetches_max))
         self._pushes = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(settings.pushes_max))
         self._features = b""
@@ -184,12 +191,16 @@ class GitService:
             return self.settings.fetch_request_bytes_max
         return self.settings.pack_bytes_max + self.settings.commands_bytes_max
 
-    async def admit(self, principal: Principal | None, name: str, *, writes: bool) -> Path:
+    def open_call(self, call: Call) -> iam.ApiCall:
+        """Returns the object that checks the permissions of a request and audits it."""
+        return iam.ApiCall(self._process, call, self._recorder)
+
+    async def admit(self, call: iam.ApiCall, name: str, *, writes: bool) -> Path:
         """Checks the caller's permission for a repository, and returns the repository's directory.
 
         The caller must be allowed to read it or, with `writes`, to push to at least one ref.
         """
-        await self._permissions.require(principal, access.PUSH if writes else access.PULL, name)
+        await access.require(call, access.PUSH if writes else access.PULL, name)
         path = self.repositories.path(name)
         if writes and (await catalog.STORE.read(self._process)).get_repository(self.repositories.get_id(name)).archived:
             raise access.ForbiddenError(
@@ -197,13 +208,15 @@ class GitService:
             )
         return path
 
-    async def advertise_refs(self, program: Program, principal: Principal | None, name: str, protocol: str) -> bytes:
+    async def advertise_refs(self, program: Program, call: iam.ApiCall, name: str, protocol: str) -> bytes:
         """Returns git's first response to a client: the server's capabilities and the repository's refs.
 
         With 100,000 refs, the response has about 7 MB.
         """
-        path = await self.admit(principal, name, writes=program == "git-receive-pack")
+        path = await self.admit(call, name, writes=program == "git-receive-pack")
         is_constant = (program, protocol) == ("git-upload-pack", _VERSION_2)
+        if program == "git-upload-pack" and not is_constant:  # it has the refs, which is all that `git ls-remote` reads
+            await access.record(call, name)
         if is_constant and self._features:
             return self._features
         environment = command.build_serving_environment(path, self.settings, protocol=protocol)
@@ -241,7 +254,8 @@ class GitService:
 
     async def _fetch(self, exchange: Exchange) -> None:
         """Serves a fetch. Stops git if the client disconnects."""
-        path = await self.admit(exchange.principal, exchange.repository, writes=False)
+        path = await self.admit(exchange.call, exchange.repository, writes=False)
+        await access.record(exchange.call, exchange.repository)
         environment = command.build_serving_environment(path, self.settings, protocol=exchange.protocol)
         options = ("--stateless-rpc",) if exchange.stateless else ()
         async with (
@@ -264,11 +278,11 @@ class GitService:
 
     async def _push(self, exchange: Exchange) -> None:
         """Serves a push. The push continues if the client disconnects after it has sent the whole request."""
-        principal, name = exchange.principal, exchange.repository
+        call, name = exchange.call, exchange.repository
         if exchange.stateless:
-            await self._permissions.require(principal, access.PUSH, name)
+            await access.require(call, access.PUSH, name)
         else:
-            await exchange.write(await self.advertise_refs("git-receive-pack", principal, name, exchange.protocol))
+            await exchange.write(await self.advertise_refs("git-receive-pack", call, name, exchange.protocol))
         commands = pkt_line.PushCommands(self.settings.commands_bytes_max)
         chunks, head = aiter(exchange.request), list[bytes]()
         async for chunk in chunks:
@@ -282,15 +296,19 @@ class GitService:
         if not commands.is_complete:
             raise pkt_line.ProtocolError("the request ends within its list of refs; push again")
         async with self._acquire_slot(self._pushes[name]), self.repositories.lock_for_writing(name):
-            path = await self.admit(principal, name, writes=True)
-            reasons, may_force = await self._review(principal, name, commands)
+            path = await self.admit(call, name, writes=True)
+            reasons, may_force = await self._review(call, name, commands)
+            refs = " ".join(commands.refs[:RECORDED_REFS_MAX])
+            await access.record(
+                call, name, next(iter(reasons.values()), ""), refs=refs, refCount=str(len(commands.refs))
+            )
             if not reasons:
                 await self._receive(exchange, path, commands, head, chunks, may_force=may_force)
                 return
         await _decline(exchange, chunks, commands.build_rejection(reasons))
 
     async def _review(
-        self, principal: Principal | None, name: str, commands: pkt_line.PushCommands
+        self, call: iam.ApiCall, name: str, commands: pkt_line.PushCommands
     ) -> tuple[dict[str, str], bool]:
         """Returns the reason for each rejected ref of a push, and whether a force push is allowed."""
         bytes_max = self.settings.options_bytes_max
@@ -304,30 +322,28 @@ class GitService:
         reasons, may_force = {}, True
         for ref, change in commands.changes:
             is_protected = f"{ref}/".startswith(protection.HIDDEN_REFS) or find_protection(ref) is not None
-            reason = await self._get_denial_reason(principal, name, ref, change)
+            reason = await self._get_denial_reason(call, name, ref, change)
             if not reason and change != "delete" and not is_ref_name(ref):
                 reason = "expected a valid name of a ref, in UTF-8 and not too long; choose another name"
             if not reason and is_protected:
-                reason = await protection.get_rejection_reason(self._process, principal, name, ref, change)
+                reason = await protection.get_rejection_reason(call, name, ref, change)
             if not reason and (ref, change) == (default, "delete"):
                 reason = f"it is the default branch; first choose another one: sixfold git default-branch {name} BRANCH"
             if reason:
                 reasons[ref] = reason
             elif change == "update" and may_force:
-                may_force = await self._permissions.is_allowed(principal, access.FORCE, name, ref) and (
-                    not is_protected or await protection.may_force(self._process, principal, name, ref)
+                may_force = await access.is_allowed(call, access.FORCE, name, ref) and (
+                    not is_protected or await protection.may_force(call, name, ref)
                 )
         return reasons, may_force
 
-    async def _get_denial_reason(
-        self, principal: Principal | None, name: str, ref: str, change: pkt_line.RefChange
-    ) -> str:
+    async def _get_denial_reason(self, call: iam.ApiCall, name: str, ref: str, change: pkt_line.RefChange) -> str:
         try:
-            await self._permissions.require(principal, access.PUSH, name, [ref])
+            await access.require(call, access.PUSH, name, ref)
             if change == "delete":
-                await self._permissions.require(principal, access.DELETE, name, [ref])
+                await access.require(call, access.DELETE, name, ref)
             elif change == "update" and ref.startswith("refs/tags/"):  # git checks only branches for fast-forwards
-                await self._permissions.require(principal, access.FORCE, name, [ref])
+                await access.require(call, access.FORCE, name, ref)
         except access.ForbiddenError as error:
             return str(error)
         return ""
@@ -343,7 +359,7 @@ class GitService:
         may_force: bool,
     ) -> None:
         """Passes a push to git. The client gets the result only after the push events are published."""
-        principal, name, refs = exchange.principal, exchange.repository, commands.refs
+        principal, name, refs = exchange.call.call.principal, exchange.repository, commands.refs
         pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
             await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)

@@ -27,8 +27,10 @@ from sixfold_functions.git.transport.service import (
     GitService,
     Program,
     RequestError,
+    get_operation,
     to_http_status,
 )
+from sixfold_functions.iam import client as iam
 
 log = structlog.get_logger()
 
@@ -36,6 +38,13 @@ log = structlog.get_logger()
 def get_repository_name(request: Request) -> str:
     """Returns the name of the repository in the path of a request."""
     return str(request.path_params["repository"]).removesuffix(".git")
+
+
+def open_call(service: GitService, request: Request, *, writes: bool) -> iam.ApiCall:
+    """Returns the object that checks the permissions of an HTTP request to a repository, and audits it."""
+    operation, name = get_operation(writes=writes), get_repository_name(request)
+    call = iam.ApiCall.from_route(request, "codecommit", operation, repositoryName=name, protocol="HTTP")
+    return service.open_call(call)
 
 
 class SmartHttp:
@@ -49,9 +58,18 @@ class SmartHttp:
         # Fetches and pushes are streamed and have limits of their own (`settings.py`).
         streamed = functools.partial(Route, methods=("POST",), allow=access.KINDS, body_bytes_max=None)
         return [
-            Route(path=f"{prefix}/info/refs", endpoint=self.advertise_refs, allow=access.KINDS),
-            streamed(path=f"{prefix}/git-upload-pack", endpoint=self.upload_pack),
-            streamed(path=f"{prefix}/git-receive-pack", endpoint=self.receive_pack),
+            Route(
+                path=f"{prefix}/info/refs",
+                endpoint=self.advertise_refs,
+                allow=access.KINDS,
+                permission=access.declare(access.PULL, access.PUSH),
+            ),
+            streamed(
+                path=f"{prefix}/git-upload-pack", endpoint=self.upload_pack, permission=access.declare(access.PULL)
+            ),
+            streamed(
+                path=f"{prefix}/git-receive-pack", endpoint=self.receive_pack, permission=access.declare(access.PUSH)
+            ),
         ]
 
     async def advertise_refs(self, request: Request) -> Response:
@@ -60,10 +78,9 @@ class SmartHttp:
         try:
             if program not in PROGRAMS:
                 raise RequestError(403, f"expected ?service=git-upload-pack or git-receive-pack, found {program!r}")
-            principal, protocol = request.scope.get("principal"), request.headers.get("git-protocol", "")
-            body = await self._service.advertise_refs(
-                PROGRAMS[program], principal, get_repository_name(request), protocol
-            )
+            call = open_call(self._service, request, writes=program == "git-receive-pack")
+            protocol = request.headers.get("git-protocol", "")
+            body = await self._service.advertise_refs(PROGRAMS[program], call, get_repository_name(request), protocol)
         except errors.SixfoldError as error:
             return PlainTextResponse(f"{error}\n", status_code=to_http_status(error))
         if not body.startswith(b"000eversion 2"):
@@ -98,7 +115,7 @@ class _GitRpcResponse(Response):
             encoding, bytes_max = headers.get("content-encoding", ""), service.request_bytes_max(self._program)
             body = RequestBody(receive, encoding, bytes_max, service.settings.idle_timeout_s)
             exchange = Exchange(
-                principal=scope.get("principal"),
+                call=open_call(service, self._request, writes=self._program == "git-receive-pack"),
                 repository=name,
                 protocol=headers.get("git-protocol", ""),
                 stateless=True,

@@ -14,6 +14,7 @@ import contextlib
 import ipaddress
 import re
 import shlex
+import uuid
 from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
@@ -25,6 +26,7 @@ from sixfold import errors
 from sixfold.bus.base import BusError
 from sixfold.files import private_files
 from sixfold.gateway import login_limit
+from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold.tls import settings as tls_settings
 from sixfold_functions.git import access, settings
@@ -36,6 +38,7 @@ from sixfold_functions.git.transport.service import (
     Exchange,
     GitService,
     RequestError,
+    get_operation,
 )
 from sixfold_functions.iam import client as iam
 
@@ -134,6 +137,20 @@ class SshServer:
         if principal is None:
             raise access.ForbiddenError("this SSH key is no longer accepted; add one with `sixfold git ssh-key add`")
         program, name, rest = _parse_command(channel.command or "")
+        writes = program == "git-receive-pack" or rest[:1] == ["upload"]
+        call = self._service.open_call(
+            Call(
+                request_id=str(uuid.uuid4()),
+                service="codecommit",
+                operation=get_operation(writes=writes),
+                parameters={"repositoryName": name, "protocol": "SSH"},
+                principal=principal,
+                source_ip=channel.get_extra_info("peername")[0],
+                user_agent="ssh",
+                region="",
+                is_tls=True,  # aws:SecureTransport asks whether the connection is encrypted
+            )
+        )
 
         async def write(data: bytes) -> None:
             channel.stdout.write(data)
@@ -144,7 +161,7 @@ class SshServer:
 
         if program in PROGRAMS and not rest:
             exchange = Exchange(
-                principal=principal,
+                call=call,
                 repository=name,
                 protocol=channel.env.get("GIT_PROTOCOL", ""),
                 stateless=False,
@@ -155,7 +172,7 @@ class SshServer:
             )
             await self._service.serve(PROGRAMS[program], exchange)
         elif program == "git-lfs-authenticate" and rest[:1] in (["download"], ["upload"]):
-            await self._service.admit(principal, name, writes=rest[0] == "upload")
+            await self._service.admit(call, name, writes=writes)
             await write(self._build_lfs_access(key_id, name, channel.get_extra_info("sockname")[0]))
             await end()
         else:

@@ -126,7 +126,10 @@ def _check_pass_role(request: OperationRequest, role: Role) -> None:
     """Raises AwsError (AccessDenied) if the caller may not pass the role to instances."""
     context = {"iam:PassedToService": (PASSED_TO,), **roles.build_condition_keys(request)}
     now_s = request.now_ms / 1000
-    if not authorization.permits(request.directory, request.session, "iam:PassRole", role.arn, context, now_s).allowed:
+    verdict = authorization.authorize(
+        request.caller, "iam:PassRole", role.arn, context, directory=request.directory, now_s=now_s
+    )
+    if not verdict.allowed:
         arn = authorization.format_session_arn(request.session)
         raise AwsError(
             "AccessDenied", f"User: {arn} is not authorized to perform: iam:PassRole on resource: {role.arn}"

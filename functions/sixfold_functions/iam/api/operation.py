@@ -19,6 +19,7 @@ from sixfold_events import Event
 from sixfold_events.types.iam import InstanceProfileChanged, IssuerRegistered, RoleDefined, UserChanged
 from sixfold_functions.aws import paging
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
+from sixfold_functions.iam.authorization import Caller
 from sixfold_functions.iam.directory import Directory, Group, InvalidEntryError, Role, User
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys
@@ -38,16 +39,21 @@ Tagged = InstanceProfileChanged | IssuerRegistered | RoleDefined | UserChanged
 
 
 class OperationRequest(NamedTuple):
-    """One IAM API request: its parameters, the caller's session, and the current users, roles and policies."""
+    """One IAM API request: its parameters, the caller, and the current users, roles and policies."""
 
     parameters: Mapping[str, Any]
     """Parameters as in AWS's API, already validated against botocore's model."""
     directory: Directory
-    session: sessions.Session
+    caller: Caller
     now_ms: int
     entropy: sessions.Entropy
     secret_of: Callable[[str], str]
     """Returns the secret key for an access key id."""
+
+    @property
+    def session(self) -> sessions.Session:
+        """The caller's session."""
+        return self.caller.session
 
     def get(self, name: str, default: Any = None) -> Any:
         """Returns a parameter."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Callable
 from typing import Any
@@ -442,15 +443,19 @@ def simulate(request: OperationRequest) -> OperationResult:
         )
         identity_policies, boundary, _ = authorization.collect_policies(request.directory, session)
         input_policies = [
-            (f"PolicyInputList.{number}", document.parse_permission_policy(text))
+            NamedPolicy(f"PolicyInputList.{number}", document.parse_permission_policy(text))
             for number, text in enumerate(request.get("PolicyInputList", ()), 1)
         ]
     except InvalidEntryError as error:
         raise AwsError("NoSuchEntity", "Unable to retrieve specified IAM entity.") from error
     except document.MalformedPolicyError as error:
         raise AwsError("InvalidInput", str(error)) from error
-    policies = [*((named_policy.label, named_policy.policy) for named_policy in identity_policies), *input_policies]
-    context = authorization.build_principal_context(request.directory, session, request.now_ms / 1000)
+    policies = [(named_policy.label, named_policy.policy) for named_policy in (*identity_policies, *input_policies)]
+    caller, now_s = authorization.Caller.without_connection(session), request.now_ms / 1000
+    decide = functools.partial(
+        authorization.simulate, caller, directory=request.directory, now_s=now_s, extra_policies=input_policies
+    )
+    context = authorization.build_principal_context(request.directory, caller, now_s)
     context |= {
         condition_keys.to_canonical_name(context_entry.get("ContextKeyName", "")): tuple(
             context_entry.get("ContextKeyValues", ())
@@ -468,23 +473,23 @@ def simulate(request: OperationRequest) -> OperationResult:
             f"The call has {len(calls)} combinations of actions and resources, expected at most {SIMULATED_CALLS_MAX}",
         )
     results = {
-        f"{number:05}": _simulate_request(policies, boundary, Request(action, resource, context))
+        f"{number:05}": _format_evaluation(
+            decide(action, resource, context), policies, boundary, Request(action, resource, context)
+        )
         for number, (action, resource) in enumerate(calls)
     }
     return OperationResult(operation.paginate(request, "EvaluationResults", results, lambda evaluation: evaluation))
 
 
-def _simulate_request(
-    policies: list[tuple[str, Policy]], boundary: NamedPolicy | None, request: Request
+def _format_evaluation(
+    verdict: document.Verdict, policies: list[tuple[str, Policy]], boundary: NamedPolicy | None, request: Request
 ) -> dict[str, Any]:
     findings = explain.evaluate_statements(policies, request)
-    decision = explain.decide(findings)
+    decision = "allowed" if verdict.allowed else "explicitDeny" if verdict.explicit else "implicitDeny"
     bounded: dict[str, Any] = {}
     if boundary is not None:
         limit = document.evaluate([boundary.policy], request)
         bounded = {"PermissionsBoundaryDecisionDetail": {"AllowedByPermissionsBoundary": limit.allowed}}
-        if limit.denied or (not limit.allowed and decision == "allowed"):
-            decision = "explicitDeny" if limit.denied else "implicitDeny"
     effect = "Deny" if decision == "explicitDeny" else "Allow"
     matched = [finding for finding in findings if finding.applies and finding.effect == effect]
     return {

@@ -8,12 +8,14 @@ completely.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from typing import Any
 
 from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
+from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
@@ -21,11 +23,12 @@ from sixfold.publisher import Publisher
 from sixfold_functions.iam import authorization, renames
 from sixfold_functions.iam.api import groups, instance_profiles, oidc_providers, policies, roles, ssh_keys, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
-from sixfold_functions.iam.api_call import CallRecorder, get_caller_session
+from sixfold_functions.iam.api_call import CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
+from sixfold_functions.policy.document import Verdict
 
 # All supported operations.
 
@@ -43,6 +46,8 @@ OPERATIONS: Mapping[str, Operation] = {
 }
 
 
+_ENTITY_PATH = re.compile(r"(:(?:user|role|group|instance-profile))/.*/")
+
 UNRECORDED = frozenset({"PolicyDocument", "AssumeRolePolicyDocument", "Description", "SSHPublicKeyBody"})
 """Parameters that are not included in the records of calls."""
 
@@ -59,18 +64,20 @@ class IamService:
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
-        return Service("iam", dict.fromkeys(OPERATIONS, self.handle))
+        declarations = permissions.declare("iam", OPERATIONS, "arn:aws:iam::*", permissions.NO_RESOURCE)
+        return Service("iam", dict.fromkeys(OPERATIONS, self.handle), declarations)
 
     async def handle(self, call: Call) -> Mapping[str, Any]:
         """Authorizes, performs and records an IAM API call. Returns the response. Raises AwsError."""
-        session = get_caller_session(call, int(self._process.clock.now()))
+        caller = get_caller(call, int(self._process.clock.now()))
         operation = OPERATIONS[call.operation]
         if operation.changes:
             async with self._change_lock.hold(self._process.clock):
-                return await self._perform(call, session, operation)
-        return await self._perform(call, session, operation)
+                return await self._perform(call, caller, operation)
+        return await self._perform(call, caller, operation)
 
-    async def _perform(self, call: Call, session: sessions.Session, operation: Operation) -> Mapping[str, Any]:
+    async def _perform(self, call: Call, caller: authorization.Caller, operation: Operation) -> Mapping[str, Any]:
+        session = caller.session
         audit_fields: dict[str, Any] = {"parameters": _select_recorded_parameters(call)}
         try:
             if operation.changes and zones.get_home_url():  # the lock that orders changes is a file in the home zone
@@ -84,7 +91,7 @@ class IamService:
                 request = OperationRequest(
                     call.parameters,
                     directory,
-                    session,
+                    caller,
                     clocks.now_ms(self._process.clock),
                     self._entropy,
                     lambda key_id: sessions.derive_secret(keys, key_id),
@@ -133,15 +140,24 @@ class IamService:
             # Tags can give access to resources, so permission to create a role is not enough to choose its tags.
             permissions.append((f"iam:Tag{call.operation.removeprefix('Create')}", resource))
         for action, resource in permissions:
-            verdict = authorization.permits(
-                request.directory, session, action, resource, context, self._process.clock.now()
+            verdict = authorization.authorize(
+                request.caller, action, resource, context, directory=request.directory, now_s=self._process.clock.now()
             )
             if not verdict.allowed:
                 raise AwsError(
                     "AccessDenied",
                     f"User: {authorization.format_session_arn(session)} is not authorized to perform: {action} "
-                    f"on resource: {resource} {verdict.format_rejection(action)}",
+                    f"on resource: {_describe_denial(call, action, resource, verdict)}",
                 )
+
+
+def _describe_denial(call: Call, action: str, resource: str, verdict: Verdict) -> str:
+    """Returns the resource and the reason for an error message. They do not show whether the entity exists."""
+    if call.operation == "GetAccessKeyLastUsed":
+        return f"the user of access key {call.parameters['AccessKeyId']}, if there is one"
+    if not call.parameters.keys() & {"Path", "NewPath"}:
+        resource = _ENTITY_PATH.sub(r"\1/", resource)
+    return f"{resource} {verdict.format_rejection(action)}"
 
 
 def _select_recorded_parameters(call: Call) -> dict[str, str]:

@@ -7,10 +7,12 @@ policies must also allow the call. A deny in either policy wins. Source: AWS STS
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import call_condition_keys
@@ -204,13 +206,13 @@ class AssumeRoleRequest(NamedTuple):
 class AssumeRoleCaller(NamedTuple):
     """The caller of AssumeRole.
 
-    `principals` are the names by which a trust policy can refer to the caller. `permits` is a function that evaluates
+    `principals` are the names by which a trust policy can refer to the caller. `authorize` is a function that evaluates
     the caller's own policies.
     """
 
     arn: str
     principals: tuple[Principal, ...]
-    permits: Callable[[str, str, Mapping[str, tuple[str, ...]]], Verdict]
+    authorize: Callable[[str, str, Mapping[str, tuple[str, ...]]], Verdict]
     context: Mapping[str, tuple[str, ...]]
     session: sessions.Session | None = None
 
@@ -250,13 +252,14 @@ def parse_request(parameters: Mapping[str, Any]) -> AssumeRoleRequest:
     )
 
 
-def build_session_caller(directory: Directory, session: sessions.Session, now_s: float) -> AssumeRoleCaller:
-    """Describes the owner of `session` as the caller of AssumeRole."""
+def build_session_caller(directory: Directory, caller: authorization.Caller, now_s: float) -> AssumeRoleCaller:
+    """Describes a user, a role or the operator as the caller of AssumeRole."""
+    session = caller.session
     return AssumeRoleCaller(
         authorization.format_session_arn(session),
         tuple(Principal("AWS", arn) for arn in authorization.list_arns(session)),
-        lambda action, resource, context: authorization.permits(directory, session, action, resource, context, now_s),
-        authorization.build_principal_context(directory, session, now_s),
+        functools.partial(authorization.authorize, caller, directory=directory, now_s=now_s),
+        authorization.build_principal_context(directory, caller, now_s),
         session,
     )
 
@@ -267,7 +270,7 @@ def build_service_caller(
     """Describes a service as the caller of AssumeRole, for example `ec2.amazonaws.com`.
 
     `source_arn` is the ARN of the instance or pipeline for which the service acts. `ref` is the branch, tag or pull
-    request for which a pipeline runs.
+    request for which a pipeline runs. As at AWS, a service has no source address.
     """
     source = {"aws:SourceArn": (source_arn,), "aws:SourceAccount": (ACCOUNT,)} if source_arn else {}
     return AssumeRoleCaller(
@@ -275,7 +278,7 @@ def build_service_caller(
         (Principal("Service", name),),
         lambda action, resource, context: Verdict(False, "a service has no policies of its own"),
         {
-            **authorization.call_condition_keys(now_s, by_tls=by_tls),
+            **authorization.call_condition_keys(now_s, source_ip="", region="", by_tls=by_tls),
             **source,
             **({"codecommit:References": (ref,)} if ref else {}),
         },
@@ -292,6 +295,7 @@ def assume(
     federated = caller.session is not None and caller.session.kind == sessions.FEDERATED
     if federated or role is None or role.arn != call.role_arn or not _is_allowed(role, caller, call):
         raise access_denied_error(caller, trust_policy.ASSUME, call.role_arn)
+    permissions.report_allowed(trust_policy.ASSUME, role.arn)  # the trust policy alone can allow it
     chained = caller.session is not None and caller.session.kind == sessions.ROLE
     if call.duration_s > role.session_s_max:
         raise AwsError(
@@ -365,7 +369,7 @@ def _is_allowed(role: Role, caller: AssumeRoleCaller, call: AssumeRoleRequest) -
 
 def is_permitted(role: Role, caller: AssumeRoleCaller, action: str, context: Mapping[str, tuple[str, ...]]) -> bool:
     """Returns whether the trust policy and the caller's own policies together allow `action` on the role."""
-    identity_verdict = caller.permits(action, role.arn, context)
+    identity_verdict = caller.authorize(action, role.arn, context)
     if identity_verdict.denied:
         return False
     full_context = {**context, **caller.context}
@@ -450,12 +454,13 @@ FEDERATE = "sts:GetFederationToken"
 
 
 def federate(
-    directory: Directory, session: sessions.Session, parameters: Mapping[str, Any], access_key_id: str, now_s: float
+    directory: Directory, creator: authorization.Caller, parameters: Mapping[str, Any], access_key_id: str, now_s: float
 ) -> sessions.Session:
     """Returns the session that a GetFederationToken call opens at `now_s`. Raises AwsError with AWS's codes."""
+    session = creator.session
     duration_s = compute_credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
     session_policies, tags = parse_session_policies(parameters), parse_tags(parameters)
-    caller = build_session_caller(directory, session, now_s)
+    caller = build_session_caller(directory, creator, now_s)
     resource = f"arn:aws:sts::{ACCOUNT}:federated-user/{parameters['Name']}"
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in tags.items()
@@ -464,7 +469,7 @@ def federate(
     if tags:
         context["aws:TagKeys"] = tuple(tags)
     for action in (FEDERATE, trust_policy.TAG) if tags else (FEDERATE,):
-        if not caller.permits(action, resource, context).allowed:
+        if not caller.authorize(action, resource, context).allowed:
             raise access_denied_error(caller, action, resource)
     check_session_policies(directory, session_policies)
     return sessions.Session(

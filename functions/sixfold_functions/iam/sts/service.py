@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
+from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service, UnknownOperation
 from sixfold.process import Process
@@ -24,7 +25,7 @@ from sixfold.publisher import Publisher
 from sixfold_events import Event
 from sixfold_events.types.iam import IamCallRecorded, TokenUsed
 from sixfold_functions.iam import authorization
-from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller_session
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, CallRecorder, RejectedCallLog, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import ACCOUNT, FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import assume_role, oidc, sessions
@@ -84,6 +85,16 @@ INTERNAL_FAILURE = AwsError("InternalFailure", "Internal error; see the gateway'
 """Error in the record of a call that failed because of an internal error."""
 
 
+DECLARATIONS: Mapping[str, permissions.Declaration] = {
+    **permissions.declare("sts", ["AssumeRole"], "arn:aws:iam::*:role/*"),
+    **permissions.declare("sts", ["GetFederationToken"], "arn:aws:sts::*:federated-user/*"),
+    ACTION: permissions.NoPermission("the caller has no policies; the role's trust policy decides"),
+    "GetAccessKeyInfo": permissions.NoPermission("it returns only the account id"),
+    "GetCallerIdentity": permissions.NoPermission("as at AWS, no policy can deny it"),
+    "GetSessionToken": permissions.NoPermission("as at AWS; the session has the caller's own permissions"),
+}
+
+
 class StsService:
     """Serves the API of AWS's Security Token Service (STS) at the gateway. One instance per gateway process."""
 
@@ -109,12 +120,16 @@ class StsService:
             "GetSessionToken": self.get_session_token,
         }
         return Service(
-            "sts", handlers, unsigned_operations=frozenset({ACTION}), presigned=frozenset({"GetCallerIdentity"})
+            "sts",
+            handlers,
+            DECLARATIONS,
+            unsigned_operations=frozenset({ACTION}),
+            presigned=frozenset({"GetCallerIdentity"}),
         )
 
     async def get_caller_identity(self, call: Call) -> Mapping[str, Any]:
         """Handles GetCallerIdentity, which every caller may use. Raises AwsError."""
-        session = self._get_caller(call)
+        session = self._get_caller(call).session
         await self._recorder.record_call(call, session)
         return {
             "UserId": authorization.format_user_id(session),
@@ -125,22 +140,22 @@ class StsService:
     async def get_access_key_info(self, call: Call) -> Mapping[str, Any]:
         """Handles GetAccessKeyInfo, which every caller may use. Raises AwsError."""
         await self._recorder.record_call(
-            call, self._get_caller(call), parameters={"AccessKeyId": call.parameters["AccessKeyId"]}
+            call, self._get_caller(call).session, parameters={"AccessKeyId": call.parameters["AccessKeyId"]}
         )
         return {"Account": ACCOUNT}
 
     async def assume_role(self, call: Call) -> Mapping[str, Any]:
         """Handles AssumeRole. Raises AwsError."""
-        session = self._get_caller(call)
+        caller = self._get_caller(call)
         now_s = self._process.clock.now()
 
         def decide(directory: Directory, request: assume_role.AssumeRoleRequest, new_id: str) -> sessions.Session:
-            caller = assume_role.build_session_caller(directory, session, now_s)
-            return assume_role.assume(directory, caller, request, new_id, now_s)
+            assuming = assume_role.build_session_caller(directory, caller, now_s)
+            return assume_role.assume(directory, assuming, request, new_id, now_s)
 
         new_session, credentials = await self._issue(
             call,
-            session,
+            caller.session,
             lambda directory, new_id: decide(directory, assume_role.parse_request(call.parameters), new_id),
         )
         response: dict[str, Any] = {
@@ -156,7 +171,7 @@ class StsService:
 
     async def get_session_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetSessionToken. Raises AwsError."""
-        session, now_s = self._get_caller(call), self._process.clock.now()
+        session, now_s = self._get_caller(call).session, self._process.clock.now()
         duration_s = call.parameters.get("DurationSeconds")
         if call.parameters.get("SerialNumber") or call.parameters.get("TokenCode"):
             rejection = AwsError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
@@ -169,11 +184,11 @@ class StsService:
 
     async def get_federation_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetFederationToken. Raises AwsError."""
-        session, now_s = self._get_caller(call), self._process.clock.now()
+        caller, now_s = self._get_caller(call), self._process.clock.now()
         new_session, credentials = await self._issue(
             call,
-            session,
-            lambda directory, new_id: assume_role.federate(directory, session, call.parameters, new_id, now_s),
+            caller.session,
+            lambda directory, new_id: assume_role.federate(directory, caller, call.parameters, new_id, now_s),
         )
         user = {
             "FederatedUserId": authorization.format_user_id(new_session),
@@ -209,8 +224,8 @@ class StsService:
         await self._recorder.record_call(call, session, resource=resource, issued=new_session)
         return new_session, credentials
 
-    def _get_caller(self, call: Call) -> sessions.Session:
-        return get_caller_session(call, int(self._process.clock.now()))
+    def _get_caller(self, call: Call) -> authorization.Caller:
+        return get_caller(call, int(self._process.clock.now()))
 
     async def close(self) -> None:
         """Writes the pending audit records of rejected calls, and stops reading topics."""

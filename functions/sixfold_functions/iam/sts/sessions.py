@@ -17,7 +17,6 @@ from typing import NamedTuple
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 
@@ -87,23 +86,14 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     policy_arns: tuple[str, ...] = ()
     """Managed policies that are used as session policies."""
     source_identity: str = ""
-    source_ip: str = ""
-    """Source address of the current call. Only the token of a request that the gateway forwards to KMS has it."""
-    region: str = ""
-    """Region of the current call; empty if it has none."""
-    by_tls: bool = False
-    """Whether the current call uses TLS."""
+    forwarded_source_ip: str = ""
+    """The client's address. Only the token of a request that the gateway forwards to KMS has it."""
+    is_forwarded_from_tls: bool = False
+    """Whether the client of such a request used TLS."""
     temporary: bool = True
     """False if the call is signed with a user's own access key."""
     issued_at_s: int
     expires_at_s: int
-
-    def with_call_context(self, source_ip: str, region: str, *, by_tls: bool) -> Session:
-        """Returns a copy of the session with the address, region and use of TLS of the current request.
-
-        Policy conditions can test these values.
-        """
-        return replace(self, source_ip=source_ip, region=region, by_tls=by_tls)
 
 
 def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:

@@ -68,14 +68,14 @@ def explain_call(
     `pairs` is the encryption context. `context` sets the values of policy condition keys, and overrides the values that
     a real request would have. Raises InvalidEntryError, or AwsError if the resource is invalid.
     """
-    session = session.with_call_context("", region, by_tls=False)
+    simulated = identity.Caller.without_connection(session, region)
     caller_arn = identity.format_session_arn(session)
     service, _, operation = action.partition(":")
     is_alias_operation = operation in ALIAS_OPERATIONS and "alias/" in resource
     if is_alias_operation and not resource.startswith("arn:"):
         resource = key_store.format_arn_prefix(region) + resource
     if service != "kms" or resource == "*" or is_alias_operation:
-        identity_explanation = identity.explain(directory, session, action, resource, context, now_s)
+        identity_explanation = identity.explain(directory, simulated, action, resource, context, now_s)
         return Explanation(
             identity_explanation.allowed,
             identity_explanation.reason,
@@ -93,10 +93,10 @@ def explain_call(
         subject="",
         issued_at_s=session.issued_at_s,
         secret="",
-        permits=lambda action, resource, request_context: identity.permits(
-            directory, session, action, resource, {**request_context, **context}, now_s, is_simulation=True
+        authorize=lambda action, resource, request_context: identity.simulate(
+            simulated, action, resource, {**request_context, **context}, directory=directory, now_s=now_s
         ),
-        context={**identity.build_principal_context(directory, session, now_s), **context},
+        context={**identity.build_principal_context(directory, simulated, now_s), **context},
         names=identity.list_arns(session),
         unique_id=session.principal_id,
     )
@@ -112,7 +112,7 @@ def explain_call(
     )
     lookup = authorization.find(call, resource)
     request_context = {**condition_keys.build_conditions(call, lookup), **context}
-    identity_explanation = identity.explain(directory, session, action, lookup.arn, request_context, now_s)
+    identity_explanation = identity.explain(directory, simulated, action, lookup.arn, request_context, now_s)
     if lookup.key is None:
         return Explanation(
             False,
@@ -138,7 +138,7 @@ def explain_call(
         {*identity_explanation.missing, *policy_explain.find_missing_keys([("key policy", policy)], request)}
     )
     by_policy = authorization.is_allowed_by_policy(call, lookup, operation)
-    denied = caller.permits(action, lookup.arn, request_context).denied or any(
+    denied = caller.authorize(action, lookup.arn, request_context).denied or any(
         finding.applies and finding.effect == "Deny" for finding in key_findings
     )
     allowed = by_policy or (bool(grants) and not denied)

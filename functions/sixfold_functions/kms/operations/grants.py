@@ -202,8 +202,8 @@ def retire_grant(call: Call) -> Outcome:
     key = call.region.keys[grant.key_id]
     names = call.caller.get_matching_arns(grant.principal_ids)
     is_grantee = grant.grantee in names and "RetireGrant" in grant.operations
-    if grant.retiring not in names and not is_grantee:
-        authorization.authorize(call, call.region.find(grant.key_id), call.operation)
+    lookup = call.region.find(grant.key_id)
+    authorization.authorize_retirement(call, lookup, is_named_in_grant=grant.retiring in names or is_grantee)
     authorization.check_state(call.operation, key)
     authorization.check_dry_run(call)
     return Outcome({}, key_store.format_key_arn(key), (replace(grant, retired=True),))

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.kms import authorization
+from sixfold_functions.kms import authorization, declarations
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.operations import (
     aliases,
@@ -114,4 +114,8 @@ def run(call: Call) -> Outcome:
             "Recipient is not supported, because there are no attested enclaves. Remove it",
         )
     operation = OPERATIONS[call.operation]
-    return operation.run(call._replace(is_mutating=True) if operation.changes else call)
+    # Checked here and not in the gateway, because requests also come over the bus, and before a change is stored.
+    with declarations.create_check(call.operation) as check:
+        outcome = operation.run(call._replace(is_mutating=True) if operation.changes else call)
+    check.verify()
+    return outcome

@@ -32,9 +32,10 @@ async def _validate(request: CodePipelineRequest) -> Document:
     """
     pipeline = declaration.with_defaults(request.parameters["pipeline"])
     roles = declaration.list_role_arns(pipeline)
-    for arn in roles:
-        await request.authorize(arn, action="iam:PassRole", context=_PASSED_TO)
     directory = await request.directory()
+    for arn in roles:
+        role = directory.roles.get(arn.rpartition("/")[2])
+        await request.authorize(arn, action="iam:PassRole", tags=role.event.tags if role else {}, context=_PASSED_TO)
     for arn in roles:
         if not _is_trusted(directory, arn, pipeline, request.now_s):
             raise AwsError(

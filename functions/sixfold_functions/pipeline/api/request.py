@@ -63,13 +63,16 @@ class CodePipelineRequest(ApiRequest[catalog.Catalog]):
         """
         return f"arn:aws:codepipeline:{self.region}:{account.ACCOUNT}:{resource}"
 
-    async def authorize_resource(self, resource: str, *parts: str, action: str = "") -> None:
+    async def authorize_resource(self, resource: str, *parts: str, action: str = "", shown_as: str = "") -> None:
         """Checks that the caller may perform the IAM action `action` on `resource`, such as a pipeline.
 
         `parts` narrow the resource to one stage of the pipeline, or to one action in a stage.
         """
         await self.authorize(
-            catalog.to_arn("/".join((resource, *parts))), action=action, tags=self.catalog.get_tags(resource)
+            catalog.to_arn("/".join((resource, *parts))),
+            action=action,
+            tags=self.catalog.get_tags(resource),
+            shown_as=shown_as,
         )
 
     async def require_pipeline(self, name: str, *parts: str) -> Declaration:

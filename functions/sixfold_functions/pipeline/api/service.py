@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from botocore.model import OperationModel, StructureShape
 
+from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
@@ -27,6 +29,17 @@ _OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     **state.OPERATIONS,
     **tags.OPERATIONS,
     **webhooks.OPERATIONS,
+}
+_declare = functools.partial(permissions.declare, "codepipeline")
+_LISTS = ("ListActionTypes", "ListPipelines", "ListRuleTypes", "ListWebhooks")
+_DECLARATIONS = {
+    **_declare(
+        [*executions.OPERATIONS, *pipelines.OPERATIONS, *state.OPERATIONS, *tags.OPERATIONS], catalog.to_arn("*")
+    ),
+    **_declare(webhooks.OPERATIONS, catalog.to_arn("webhook:*")),
+    **_declare([*jobs.OPERATIONS, *_LISTS], permissions.NO_RESOURCE),
+    **_declare(["CreateCustomActionType", "DeleteCustomActionType", "PollForJobs"], catalog.to_arn("actiontype:*")),
+    **_declare(["GetActionType", "UpdateActionType"], catalog.to_arn("actiontype:*"), permissions.NO_RESOURCE),
 }
 _TOO_SHORT = "Member must have length greater than or equal to "
 _SETTING = re.compile(r"(pipeline\.stages\.\d+\.member\.actions\.\d+\.member\.configuration)\..*\.member", re.DOTALL)
@@ -66,6 +79,7 @@ CODEPIPELINE = frame.Api(
     name="codepipeline",
     addresses=(Address("json", "CodePipeline_20150709"),),
     operations=_OPERATIONS,
+    declarations=_DECLARATIONS,
     store=catalog.STORE,
     request_type=CodePipelineRequest,
     source=SOURCE,

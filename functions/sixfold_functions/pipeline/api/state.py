@@ -296,10 +296,11 @@ async def _list_targets(request: CodePipelineRequest) -> Result:
         execution for execution in (await client.read_history(request.process)).search(run) if execution.run(run)
     )
     owner = next((execution.pipeline for execution in executions), None)
+    if not name:
+        label = f"the pipeline of action execution {run[:100]}, if there is one"
+        await request.authorize_resource(owner or "*", shown_as=label)
     if name or owner:
         await request.require_pipeline(name or owner or "")
-    else:
-        await request.authorize("*")
     if owner is None or name not in (None, owner):
         raise AwsError("ActionExecutionNotFoundException", f"There is no action execution with the id {run[:100]}")
     deployment = (await deploy.read_history(request.process)).deployments.get(run)

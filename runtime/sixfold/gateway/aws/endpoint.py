@@ -187,6 +187,12 @@ class AwsEndpoint:
     """The endpoint `POST /` for AWS clients. It passes each call to the handler of its service and operation."""
 
     def __init__(self, services: Sequence[Service], recorders: Sequence[RejectionCallback]) -> None:
+        for aws_service in services:
+            if undeclared := sorted(aws_service.handlers.keys() - aws_service.declarations.keys()):
+                raise ValueError(
+                    f"expected a permission for each operation of {aws_service.name}, found none for "
+                    f"{', '.join(undeclared)}; add it to the service's `declarations`"
+                )
         self._services = {aws_service.name: aws_service for aws_service in services}
         self._models = service.ServiceModels(
             [aws_service.name for aws_service in services if not aws_service.addresses],
@@ -271,8 +277,7 @@ class AwsEndpoint:
         if request.is_presigned and (service is None or target.operation not in service.presigned):
             name = target.operation[:NAME_CHARS_MAX]
             raise AwsError("AccessDenied", f"{name} cannot be called by a presigned URL; sign the request's headers")
-        handler = service.handlers.get(target.operation) if service is not None else None
-        if operation is None or service is None or handler is None:
+        if operation is None or service is None or target.operation not in service.handlers:
             name, version = target.operation[:NAME_CHARS_MAX], target.address.version[:NAME_CHARS_MAX]
             raise AwsError(codec.unknown, f"Could not find operation {name} for version {version}")
         parameters = codec.parse_parameters(operation, target.content)
@@ -280,7 +285,7 @@ class AwsEndpoint:
             validation.check(operation.input_shape, parameters, code=codec.invalid)
         return (
             operation,
-            handler,
+            service.invoke,
             Call(
                 request_id,
                 service.name,

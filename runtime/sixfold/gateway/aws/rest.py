@@ -22,24 +22,26 @@ from sixfold import errors
 from sixfold.gateway.aws import endpoint, parser, serializer, service, validation
 from sixfold.gateway.aws import service as models
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call, Handler, Service
+from sixfold.gateway.aws.service import Call, Handler
 from sixfold.gateway.routes import Endpoint, Route
 
 JSON = "application/json"
 
 
-def routes(service: Service, *, body_bytes_max: int, invalid_code: str, arn_prefix: str = "") -> list[Route]:
-    """Creates one HTTP route for each operation of an AWS REST service. Only operators may call them.
+def routes(
+    name: str, handlers: Mapping[str, Handler], *, body_bytes_max: int, invalid_code: str, arn_prefix: str = ""
+) -> list[Route]:
+    """Creates one HTTP route for each operation of the AWS REST service `name`. Only operators may call them.
 
     The argument `invalid_code` is the error code for request parameters that violate botocore's model of the service.
     The argument `arn_prefix` is the prefix of this system's ARNs. This prefix is removed from text parameters before
     they are checked and handled, because the model accepts only ARNs with AWS's regions.
     """
-    model = models.load_model(service.name)
+    model = models.load_model(name)
     return [
         Route(path=path, endpoint=endpoint, methods=(operation.http["method"],), body_bytes_max=body_bytes_max)
         for operation, handler in (
-            (model.operation_model(name), operation_handler) for name, operation_handler in service.handlers.items()
+            (model.operation_model(operation_name), handlers[operation_name]) for operation_name in handlers
         )
         for endpoint in (_build_endpoint(operation, handler, invalid_code, arn_prefix),)
         # Older clients end some paths with a slash, which AWS also accepts.

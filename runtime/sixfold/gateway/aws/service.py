@@ -12,6 +12,7 @@ from botocore.loaders import JSONFileLoader, Loader
 from botocore.model import OperationModel, ServiceModel
 
 from sixfold.credentials import Principal
+from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 
 # Errors for AWS clients: code and message, with the HTTP status from the service's model.
@@ -136,7 +137,7 @@ class Call(NamedTuple):
     user_agent: str
     region: str
     """Region in the signature; empty for unsigned calls."""
-    is_tls: bool = False
+    is_tls: bool
     """Whether the client used TLS, to the gateway or to a trusted proxy."""
 
 
@@ -151,6 +152,8 @@ class Service(NamedTuple):
     handlers: Mapping[str, Handler]
     """Handlers by operation. A handler whose calls must be audited records them itself. Operations without a handler
     are answered as unknown."""
+    declarations: Mapping[str, permissions.Declaration]
+    """The permission that each operation needs."""
     unsigned_operations: frozenset[str] = frozenset()
     """Operations that need no signature, because their calls contain their own proof of identity."""
     presigned: frozenset[str] = frozenset()
@@ -161,6 +164,13 @@ class Service(NamedTuple):
     """Whether the handlers check the parameters against the model themselves, because AWS has special error codes."""
     allows_large_bodies: bool = False
     """Whether calls contain files. A request that is signed for the service may then be as large as any other."""
+
+    async def invoke(self, call: Call) -> Mapping[str, Any]:
+        """Runs the handler of `call`. Raises AwsError, or MissingDecisionError if it did not check its permission."""
+        with permissions.DecisionCheck(call.operation, self.declarations[call.operation]) as check:
+            result = await self.handlers[call.operation](call)
+        check.verify()
+        return result
 
 
 class UnknownOperation(NamedTuple):
