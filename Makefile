@@ -29,7 +29,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-mysql bench-dashboard screenshots size compare simulate simulate-worker fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard screenshots size compare simulate simulate-worker fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -106,6 +106,9 @@ bench-deploy: $(STAMP) ## Measure releases under load, deployments a minute, a l
 
 bench-git: $(STAMP) ## Measure pushes, merges and builds against Gitea, pushes to deployments, and crashes (10 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.git
+
+bench-retention: $(STAMP) ## Check that artifacts stop growing: 200 executions of 5 MB with a retention of ten (5 minutes)
+	$(BIN)/python -m bench.git.retention
 
 bench-mysql: $(STAMP) ## Measure MySQL against MariaDB with a semi-synchronous replica, crashes, restores and clients (20 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.mysql

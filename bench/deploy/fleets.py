@@ -22,7 +22,7 @@ from bench.deploy.system import Connection, System, memory_mb, running
 from bench.runtime.sides import SideError
 from sixfold import credentials
 from sixfold.files import content_store
-from sixfold_functions.deploy import model, registration, signed_command
+from sixfold_functions.deploy import model, owners, registration, signed_command
 from sixfold_functions.deploy.revision import bundle
 
 CALLERS = 32
@@ -101,10 +101,14 @@ def write_revision(directory: Path, size_bytes: int) -> Path:
 
 
 async def store_revision(system: System, directory: Path) -> str:
-    """Puts a revision into the system's store, and returns its digest."""
+    """Stores a revision for the application `web`, and returns its digest."""
     packed = directory.with_suffix(".tar.gz")
     bundle.pack(directory, packed)
-    return await content_store.DirectoryObjects(system.data_dir / "artifacts").put(packed)
+    api = system.api()
+    application = (await api.call("GetApplication", applicationName="web"))["application"]
+    api.connection.close()
+    owner = content_store.Owner(owners.APPLICATION, application["applicationId"])
+    return await content_store.DirectoryObjects(system.data_dir / content_store.DIRECTORY).put(owner, packed)
 
 
 async def _per_minute(
@@ -146,8 +150,8 @@ async def rate(count: int, seconds: float) -> dict[str, float]:
     """Measures deployments to one instance each, from `CreateDeployment` until `GetDeployment` says `Succeeded`."""
     groups = [f"g-{index}" for index in range(count)]
     async with running() as system, connected([Agent(system, f"sim-{group}", group) for group in groups]):
-        artifact = await store_revision(system, write_revision(system.data_dir / "revision", 10_000))
         await _create_groups(system, groups)
+        artifact = await store_revision(system, write_revision(system.data_dir / "revision", 10_000))
         apis = [system.api() for _ in range(CALLERS)]
 
         async def deploy(index: int, group: str) -> None:
@@ -166,8 +170,8 @@ async def large_fleet(count: int) -> dict[str, float]:
     async with running() as system:
         agents = [Agent(system, f"sim-{index}", "large") for index in range(count)]
         async with connected(agents):
-            artifact = await store_revision(system, write_revision(system.data_dir / "revision", 1_000_000))
             await _create_groups(system, ["large"])
+            artifact = await store_revision(system, write_revision(system.data_dir / "revision", 1_000_000))
             api, gateway, start_s = system.api(), (await system.pids())["gateway"], time.monotonic()
             name = await api.create("web", "large", artifact, deploymentConfigName="CodeDeployDefault.AllAtOnce")
             info = await api.wait_for_end(name, every_s=1.0)

@@ -13,7 +13,7 @@ import re
 import types
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from sixfold import errors, platform
 from sixfold.functions import AnyFunction, Function
@@ -51,6 +51,18 @@ class Format:
     """A path in the data directory. The probe is called only if it exists."""
     is_outside: bool = False
     """Whether the probe reads outside the data directory. Then only `sixfold upgrade --check` calls it."""
+
+
+@dataclass(frozen=True)
+class Store:
+    """A place where data accumulates, and the rule that limits its size. `sixfold doctor` shows both."""
+
+    kind: Literal["directory", "topic", "table"]
+    pattern: str
+    """A path in the data directory, a topic's name, or `<function>/<table>`. `*` stands for a part of one name."""
+    rule: str
+    grows: bool = False
+    """Whether it keeps growing while the system is used, until an operator acts."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +123,11 @@ class Capability:
     check changes nothing, and works whether a system runs or not. An error that it raises counts as a fault."""
     state_files: tuple[str, ...] = ()
     """`module:attribute` of each `sixfold.files.state_file.StateFile`. `sixfold doctor --deep` reads their files."""
+    stores: tuple[Store, ...] = ()
+    """Its directories, its tables, and its topics that have no retention, each with its bound."""
+    garbage: str | None = None
+    """`module:attribute` of `async def find_garbage(collection: sixfold.garbage_collection.Collection) -> Garbage`,
+    which says what the capability no longer needs. It changes nothing, and raises an error if it is not sure."""
     formats: tuple[Format, ...] = ()
     """Formats of the data that it stores."""
     in_every_zone: bool = False

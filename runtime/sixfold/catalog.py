@@ -7,12 +7,15 @@ import functools
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+import msgspec
+
 import sixfold_events
 from sixfold import extras, key_by, topics
 from sixfold.bus.base import TopicSpec
 from sixfold.capability import (
     Capability,
     CapabilityError,
+    Store,
     discover,
     load_events,
     load_functions,
@@ -29,6 +32,8 @@ from sixfold_events.type_registry import TypeRegistry
 
 SCHEMAS = Path(sixfold_events.__file__).parent / "schemas"
 SAMPLES = Path(sixfold_events.__file__).parent / "samples"
+DEAD_LETTER_BYTES_MAX = 256_000_000
+"""Size of the dead-letter topic of a capability's function, beyond which the oldest dead letters are deleted."""
 
 
 TOPICS = (topics.REPORTS,)
@@ -36,6 +41,19 @@ SYSTEM = Capability(
     name="system",
     summary="Metrics of the system's processes",
     events=("sixfold_events.types.system",),
+    stores=(
+        Store("directory", "artifacts", "what a retained execution, deployment, revision or repository has"),
+        Store("directory", "bus", "the topics and tables of the embedded log"),
+        Store("directory", "credentials", "a few small files for each credential that exists"),
+        Store("directory", "handling", "one small file for each worker"),
+        Store("directory", "logs", "a few rotated files for each process name"),
+        Store("directory", "members", "one small file for each process name"),
+        Store("directory", "run", "sockets and locks of the processes"),
+        Store("directory", "tables", "local copies of the tables on Kafka"),
+        Store("directory", "tls", "the certificates of the gateway"),
+        Store("topic", "system.processes", "one record for each process name"),
+        Store("topic", "system.schemas", "one record for each version of an event type"),
+    ),
     topics="sixfold.catalog:TOPICS",
 )
 """Describes the runtime's own events and topics, as other capabilities describe theirs."""
@@ -44,6 +62,7 @@ LAMBDA = Capability(
     summary="AWS Lambda's API for functions",
     extra="gateway",
     events=("sixfold_events.types.aws_lambda",),
+    stores=(Store("topic", "lambda.mappings", "one record for each mapping"),),
     topics="sixfold.aws_lambda.api:topics",
     routes="sixfold.aws_lambda.routes:routes",
 )
@@ -198,6 +217,10 @@ class Catalog:
         """
         events = (cls for capability in self.capabilities for cls in load_events(capability))
         required = topics.collect_required_topics(self.functions.values(), self.topic_settings, existing, events)
+        for function in (function for capability in self.capabilities for function in load_functions(capability)):
+            name = function.dead_letter_topic
+            if name not in existing and name not in self.topic_settings:
+                required[name] = msgspec.structs.replace(required[name], retention_bytes=DEAD_LETTER_BYTES_MAX)
         return tuple({**topics.resolve_declared_settings(self.topic_settings, existing), **required}.values())
 
     def list_topics_to_create(self, existing: Mapping[str, TopicSpec]) -> list[TopicSpec]:

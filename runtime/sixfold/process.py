@@ -17,11 +17,11 @@ from typing import Any, Protocol, TypeVar, overload
 
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
-from sixfold.bus.base import Bus
+from sixfold.bus.base import Bus, Cleanup, TopicPartition
 from sixfold.bus.reader import TopicView
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import SixfoldError
-from sixfold.files.content_store import DirectoryObjects
+from sixfold.files import content_store
 from sixfold.telemetry import tracing
 from sixfold.topology import Topology
 from sixfold_events import Event
@@ -39,8 +39,15 @@ def tune_gc() -> None:
     gc.set_threshold(10_000, 20, 50)
 
 
+class IncompleteViewError(SixfoldError):
+    """The state in a compacted topic cannot be read completely."""
+
+
 class ViewState(Protocol):
-    """State in memory that is built from the events of a topic. See `Process.view`."""
+    """State in memory that is built from the events of a topic. See `Process.view`.
+
+    If it has a method `delete(key: str)`, that is called for each tombstone.
+    """
 
     def apply(self, event: Event, /) -> None:
         """Updates the state with the next event. Raises ValueError to have the event logged and skipped."""
@@ -105,9 +112,9 @@ class Process:
         return self.parent_bus_url if self.bus is None else self.bus.url
 
     @property
-    def objects(self) -> DirectoryObjects:
+    def objects(self) -> content_store.DirectoryObjects:
         """The system's object store, shared by all its processes."""
-        return DirectoryObjects(self.data_dir / "artifacts")
+        return content_store.DirectoryObjects(self.data_dir / content_store.DIRECTORY)
 
     async def view(self, topic: str, state_type: Callable[[], S], *, age_s_max: float = 0.0) -> S:
         """Returns a `state_type()` to which all events of `topic` were applied, in order for each key.
@@ -118,6 +125,29 @@ class Process:
         views = await self.resources.get(_Views)
         state, reader = views.open(topic, state_type)
         await reader.catch_up(age_s_max=age_s_max)
+        return state
+
+    async def read_complete_view(self, topic: str, state_type: Callable[[], S]) -> S:
+        """Like `view`, for a caller that acts on what a compacted topic lacks.
+
+        Raises IncompleteViewError if the topic is empty or not compacted, or if the newest record of a key is invalid.
+        """
+        bus = self.require_bus()
+        spec = (await bus.topics()).get(topic)
+        if spec is None or not (await bus.offsets(TopicPartition(topic, 0))).end:
+            raise IncompleteViewError(
+                f"expected records in the topic {topic}, found none; check that {bus.url} is the system's bus"
+            )
+        if spec.cleanup is not Cleanup.COMPACT:
+            raise IncompleteViewError(f"the topic {topic} is not compacted, so it loses records; see `sixfold doctor`")
+        state, reader = (await self.resources.get(_Views)).open(topic, state_type)
+        await reader.catch_up()
+        if reader.invalid_offsets:
+            key, offset = next(iter(reader.invalid_offsets.items()))
+            raise IncompleteViewError(
+                f"the record at offset {offset} of the topic {topic} is invalid; publish a valid record or a tombstone "
+                f"with its key {key!r}"
+            )
         return state
 
     def create_topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
@@ -152,7 +182,10 @@ class _Views:
         key = (topic, state_type)
         if key not in self._views:
             state = state_type()
-            self._views[key] = (state, self._process.create_topic_view(topic, state.apply))
+            process, on_tombstone = self._process, getattr(state, "delete", None)
+            bus = process.require_bus()
+            reader = TopicView(bus, process.registry, process.clock, topic, state.apply, on_tombstone=on_tombstone)
+            self._views[key] = (state, reader)
         return self._views[key]
 
     async def close(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import os
 import shutil
@@ -31,6 +32,7 @@ from sixfold_functions.kms.client import KmsClient
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.volume.client import VolumeClient
 
+OWNER = content_store.Owner("test", "1")
 TOPIC = TopicSpec(name="test.written", partitions=3)
 ONLY = "backup,git"
 REGISTRY = load_catalog().events_only.registry
@@ -86,7 +88,7 @@ async def load(shell: system.Shell, acknowledged: Acknowledged) -> None:
         asyncio.TaskGroup() as group,
     ):
         await bus.create_topics([TOPIC])
-        artifact = content_store.DirectoryObjects(shell.data_dir / "artifacts").put
+        artifact = functools.partial(content_store.DirectoryObjects(shell.data_dir / "artifacts").put, OWNER)
         writes: list[Callable[[bytes], Awaitable[Any]]] = [event, push, key, record, artifact]
         for kind, write in zip(KINDS, writes, strict=True):
             group.create_task(repeat(kind, write))
@@ -99,7 +101,7 @@ async def check(shell: system.Shell, acknowledged: Acknowledged, until_ms: int) 
     commits = set((await shell.run("git", "-C", str(path), "rev-list", "main")).split())
     assert set(due["push"]) <= commits
     for digest in due["artifact"]:
-        await content_store.DirectoryObjects(shell.data_dir / "artifacts").get(digest)
+        await content_store.DirectoryObjects(shell.data_dir / "artifacts").get(OWNER, digest)
     async with (
         open_bus(shell.bus_url, data_dir=shell.data_dir) as bus,
         VolumeClient(bus, registry=REGISTRY) as volume,

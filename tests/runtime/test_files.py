@@ -224,6 +224,7 @@ def test_a_directory_that_cannot_be_packed_is_an_error(
 
 
 BIG = bytes(range(256)) * 4096  # 1 MiB: several chunks
+OWNER = content_store.Owner("repository", "1")
 
 
 @pytest.fixture
@@ -242,29 +243,29 @@ async def test_equal_contents_are_one_object(
 ) -> None:
     file = tmp_path / "source"
     file.write_bytes(data)
-    at_once = await asyncio.gather(*(store.put(data) for _ in range(8)))
-    digests = {*at_once, await store.put(file), await store.put(stream(data))}
+    at_once = await asyncio.gather(*(store.put(OWNER, data) for _ in range(8)))
+    digests = {*at_once, await store.put(OWNER, file), await store.put(OWNER, stream(data))}
     assert digests == {hashlib.sha256(data).hexdigest()}
     digest = digests.pop()
-    assert await store.get(digest) == data
-    assert b"".join([chunk async for chunk in store.open(digest)]) == data
-    assert await store.save(digest, tmp_path / "copy") == len(data)
+    assert await store.get(OWNER, digest) == data
+    assert b"".join([chunk async for chunk in store.open(OWNER, digest)]) == data
+    assert await store.save(OWNER, digest, tmp_path / "copy") == len(data)
     assert (tmp_path / "copy").read_bytes() == data
-    assert [path.name for path in store.directory.iterdir()] == [digest]
+    assert sorted(path.name for path in store.directory.iterdir()) == [digest, "owners"]
 
 
 async def test_a_changed_object_is_never_returned(store: content_store.DirectoryObjects, tmp_path: Path) -> None:
-    digest = await store.put(BIG)
+    digest = await store.put(OWNER, BIG)
     (store.directory / digest).write_bytes(BIG[:-1] + b"!")
     with pytest.raises(content_store.CorruptObjectError, match="changed or damaged"):
-        await store.get(digest)
+        await store.get(OWNER, digest)
     received = bytearray()
     with pytest.raises(content_store.CorruptObjectError):  # noqa: PT012 (the chunks before the error count)
-        async for chunk in store.open(digest):
+        async for chunk in store.open(OWNER, digest):
             received += chunk
     assert 0 < len(received) < len(BIG)
     with pytest.raises(content_store.CorruptObjectError):
-        await store.save(digest, tmp_path / "copy")
+        await store.save(OWNER, digest, tmp_path / "copy")
     assert not (tmp_path / "copy").exists()
 
 
@@ -274,18 +275,18 @@ async def test_a_broken_stream_stores_nothing(store: content_store.DirectoryObje
         raise ConnectionError("gone")
 
     with pytest.raises(ConnectionError):
-        await store.put(broken())
+        await store.put(OWNER, broken())
     assert list(store.directory.iterdir()) == []
 
 
 async def test_objects_have_a_size_limit(store: content_store.DirectoryObjects) -> None:
     for content in (stream(BIG), BIG):
         with pytest.raises(content_store.ObjectTooLargeError):
-            await store.put(content, bytes_max=10)
+            await store.put(OWNER, content, bytes_max=10)
     assert list(store.directory.iterdir()) == []
-    digest = await store.put(BIG)
+    digest = await store.put(OWNER, BIG)
     with pytest.raises(content_store.ObjectTooLargeError):
-        await store.get(digest, bytes_max=10)
+        await store.get(OWNER, digest, bytes_max=10)
 
 
 @pytest.mark.parametrize(
@@ -299,8 +300,8 @@ async def test_an_unknown_object_or_name_is_reported(
     store: content_store.DirectoryObjects, name: str, reason: str
 ) -> None:
     with pytest.raises(content_store.ObjectNotFoundError, match=reason):
-        await store.get(name)
-    assert not await store.exists("0" * 64)
+        await store.get(OWNER, name)
+    assert not await store.is_intact(OWNER, "0" * 64)
 
 
 def test_leading_zeros_do_not_hide_a_number_that_is_too_large() -> None:

@@ -120,7 +120,8 @@ class DeploymentRequested(Event, topic="deploy.requests", key="application", ver
     revision: str
     """Name of the revision, usually a commit id. Hooks get it as BUNDLE_COMMIT."""
     artifact: str
-    """SHA-256 (64 hex digits) of a .tar.gz in the object store. Empty if the revision is fetched from `location`."""
+    """SHA-256 (64 hex digits) of a .tar.gz in the object store, which the application has, or which was stored for
+    this `deployment_id`. Empty if the revision is fetched from `location`."""
     creator: str
     """`pipeline:<execution>` or `user`."""
     appspec: str = "appspec.yml"

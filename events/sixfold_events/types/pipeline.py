@@ -28,6 +28,8 @@ class Artifact(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     summary: str = ""
     """Description of the revision, for example the commit's subject."""
     repository_id: RepositoryId = NO_REPOSITORY
+    execution: str = ""
+    """The id of the execution that owns the archive in the object store; empty for `git`."""
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -86,18 +88,19 @@ class PipelineSignalled(Event, topic=REQUESTS, key="pipeline"):
 
     pipeline: PipelineId
     signal: str
-    """`stop`, `abandon`, `retry`, `rollback`, `override`, `disable` or `enable`."""
+    """`stop`, `abandon`, `retry`, `rollback`, `override`, `disable`, `enable` or `retain`."""
     actor: str
     execution: str = ""
     """With `rollback`: the execution to go back to."""
     stage: str = ""
     option: str = ""
     """`FAILED_ACTIONS` or `ALL_ACTIONS` with `retry`; `BEFORE_ENTRY` or `ON_SUCCESS` with `override`; `Inbound` or
-    `Outbound` with `disable` and `enable`; the UUID of the new execution with `rollback`."""
+    `Outbound` with `disable` and `enable`; the UUID of the new execution with `rollback`; the number of executions to
+    keep with `retain`."""
     reason: str = ""
 
 
-class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported", version=2):
+class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.action.reported", version=3):
     """Progress or the result of an action or a rule. A report about a run that has ended changes nothing."""
 
     pipeline: PipelineId

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format
+from sixfold.capability import Capability, Format, Store
 
 capability = Capability(
     name="backup",
     summary="Continuous backup of the whole system",
     needs=("volume",),
     extra="services",
+    stores=(Store("directory", "backup", "settings, status, and a journal since the last daily full copy"),),
     handlers="sixfold_functions.backup.handlers",
     routes="sixfold_functions.backup.metrics:routes",
     commands="sixfold_functions.backup.cli:app",

@@ -25,12 +25,12 @@ _EXCLUDED = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-_IMMUTABLE = re.compile(r"artifacts/.*|git/[^/]+/objects/([0-9a-f]{2}/.*|pack/pack-[0-9a-f]+\.(pack|idx))")
+_IMMUTABLE = re.compile(r"git/[^/]+/objects/([0-9a-f]{2}/.*|pack/pack-[0-9a-f]+\.(pack|idx))")
 _RENAMES_ONLY = re.compile(r"audit|artifacts(/.*)?|git/[^/]+/(objects|refs)(/.*)?|pipeline/builds/[^/]+")
 _REPACKED = re.compile(r"git|git/[^/]+/objects")
 _BUILD = re.compile(r"pipeline/builds/[^/]+")
 _REPOSITORY = re.compile(r"git/[^/]+\.git")
-_RANKS = {"logs": -1, "info": -1, "packed-refs": 1, "git": 1, "objects": 2, "artifacts": 2}
+_RANKS = {"logs": -1, "info": -1, "packed-refs": 1, "git": 1, "objects": 2, "artifacts": 2, "owners": -1}
 PUBLISHED = "sixfold/published.json"
 """The file in a repository that records which pushes have a published event. It is read before the bus, so the gateway
 of a restored system publishes each push event that the restored bus lacks."""
@@ -42,7 +42,7 @@ def is_excluded(path: str) -> bool:
 
 
 def is_immutable(path: str) -> bool:
-    """Whether the name of the file is a digest of its content."""
+    """Whether the name of the file is a digest of its content. Not so for an artifact, which an upload can repair."""
     return _IMMUTABLE.fullmatch(path) is not None
 
 

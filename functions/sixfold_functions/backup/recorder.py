@@ -109,6 +109,10 @@ class Recorder:
 
     async def collect(self) -> Cut:
         """Collects all changes of the bus and the files for the next restore point. Raises SixfoldError and OSError."""
+        async with self._process.objects.pause_deletion():  # what the bus names must still be there for the scan
+            return await self._collect()
+
+    async def _collect(self) -> Cut:
         clock = self._process.clock
         at_ms = clocks.now_ms(clock) // 1000 * 1000
         await asyncio.to_thread(self._scanner.read_published)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability
+from sixfold.capability import Capability, Store
 
 capability = Capability(
     name="deploy",
@@ -10,9 +10,23 @@ capability = Capability(
     needs=("git", "iam"),
     extra="services",
     needs_linux=True,
+    stores=(
+        Store("directory", "deploy/balancers", "the configuration of each load balancer"),
+        Store("directory", "deploy/github-tokens", "one small file for each token"),
+        Store(
+            "directory", "deploy/instances", "for each local instance, its files and 5 revisions of each existing group"
+        ),
+        Store("directory", "deploy.locks", "one small file for each group"),
+        Store("topic", "deploy.agents", "one record for each instance name"),
+        Store("topic", "deploy.catalog", "one record for each resource, and 1,000 revisions of each application"),
+        Store("topic", "deploy.status", "the last 20,000 deployments, and those that keep an artifact"),
+        Store("table", "deploy.step/groups", "one row for each group, also a deleted one"),
+        Store("table", "deploy.traffic/pools", "one row for each load balancer"),
+    ),
     handlers="sixfold_functions.deploy.handlers",
     events=("sixfold_events.types.deploy",),
     topics="sixfold_functions.deploy.topics:TOPICS",
+    garbage="sixfold_functions.deploy.retention:find_garbage",
     routes="sixfold_functions.deploy.routes:routes",
     panels=("sixfold_functions.deploy.api.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",

@@ -63,10 +63,15 @@ class Catalog(Entries):
         self.fleets = self[FLEETS]
         self.balancers = self[BALANCERS]
         self.alarms = self[ALARMS]
+        self.deleted_group_ids: set[str] = set()
         self._ids: dict[tuple[str, str], str] = {}
         """Ids by (application id, group name), and by ("", application name)."""
 
     def index(self, kind: str, key: str, before: object, after: object) -> None:
+        if kind == GROUPS.name and after is None:
+            self.deleted_group_ids.add(key)
+        elif kind == GROUPS.name:
+            self.deleted_group_ids.discard(key)
         old_name, new_name = _get_index_name(before), _get_index_name(after)
         if old_name and self._ids.get(old_name) == key:
             del self._ids[old_name]

@@ -25,11 +25,10 @@ from sixfold_events.types.deploy import (
     Step,
 )
 from sixfold_functions.deploy import alarms, catalog, model, topics
+from sixfold_functions.deploy.owners import build_deployment_owner as build_deployment_owner
 
 E = TypeVar("E", bound=Event)
 
-HISTORY_MAX = 20_000
-"""Number of deployments that a History keeps. It forgets the oldest ones that have ended."""
 ACCEPT_TIMEOUT_S = 30.0
 """How long `create` waits for the deploy functions."""
 CLOCK_SKEW_MS = 5_000
@@ -55,12 +54,11 @@ class History:
             return
         self.deployments[event.deployment_id] = event
         self._groups.setdefault(event.group_id, {})[event.deployment_id] = event
-        if len(self.deployments) > HISTORY_MAX:
-            oldest = next(
-                (deployment for deployment in self.deployments.values() if deployment.status in model.ENDED), None
-            )
-            if oldest is not None:
-                del self.deployments[oldest.deployment_id], self._groups[oldest.group_id][oldest.deployment_id]
+
+    def delete(self, deployment_id: str) -> None:
+        """Forgets a deployment that the garbage collection has removed from the topic."""
+        if deployment := self.deployments.pop(deployment_id, None):
+            del self._groups[deployment.group_id][deployment_id]
 
     def list_newest_first(self, group_id: str = "") -> list[DeploymentChanged]:
         """Returns the deployments of a group, or of all groups. Only different groups are interleaved by time."""

@@ -64,7 +64,7 @@ def derive_deployment_id(seed: str) -> str:
     return "d-" + base64.b32encode(hashlib.sha256(seed.encode()).digest()).decode()[:9]
 
 
-def is_repair(spec: DeploymentSpec) -> bool:
+def is_repair(spec: DeploymentSpec | DeploymentChanged) -> bool:
     """Returns whether a deployment is a repair: a rollback, or a deployment to instances that joined the group.
 
     A repair installs a revision that has already succeeded. It continues after a failure, and is not rolled back.

@@ -28,13 +28,15 @@ from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported, Step
-from sixfold_functions.deploy import client, model, registration
+from sixfold_functions.deploy import catalog, client, model, owners, registration
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import service as api
 from sixfold_functions.iam.client import has_profile
 
 AGENT_SEEN_INTERVAL_S = 60.0
 """Minimum interval between two AgentSeen events of an agent."""
+CATALOG_AGE_S_MAX = 5.0
+"""How late an agent's poll may learn that a group was deleted."""
 DOWNLOADS_MAX = 16
 """Number of artifacts that a gateway sends at the same time."""
 DOWNLOADS_PER_CALLER_MAX = 2
@@ -94,7 +96,16 @@ class _Agents:
         await self._record_seen(agent, first=after == "-1" and float(wait) == 0)
         envelopes = await self.command_queue.wait(agent.name, int(after), min(float(wait), messages.WAIT_S_MAX))
         role = bool(envelopes) and await has_profile(self._process, agent.name)
-        return Response(msgspec.json.encode(messages.Commands(envelopes, role)), media_type="application/json")
+        deleted_groups = await self._select_deleted(request.query_params.get("groups", ""))
+        response = messages.Commands(envelopes, role, deleted_groups)
+        return Response(msgspec.json.encode(response), media_type="application/json")
+
+    async def _select_deleted(self, group_ids: str) -> list[str]:
+        """Returns those of the groups that were deleted. Dots separate the ids in `group_ids`."""
+        if not group_ids:
+            return []
+        deploy_catalog = await catalog.read(self._process, age_s_max=CATALOG_AGE_S_MAX)
+        return sorted(deploy_catalog.deleted_group_ids.intersection(group_ids.split(".")))
 
     async def _record_seen(self, agent: Principal, *, first: bool) -> None:
         """Records that the instance has an agent, and publishes the event `AgentSeen`.
@@ -133,10 +144,13 @@ class _Agents:
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
         store = self._process.objects
         try:
-            size = await store.size(digest)
+            owner = await store.find_owner(digest, (owners.APPLICATION, owners.DEPLOYMENT))
+            size = await store.size(owner, digest)
         except content_store.ObjectNotFoundError as error:
             raise Problem(404, str(error)) from error
-        response = _Download(store.open(digest), media_type="application/gzip", headers={"Content-Length": str(size)})
+        response = _Download(
+            store.open(owner, digest), media_type="application/gzip", headers={"Content-Length": str(size)}
+        )
         caller_slots = self._caller_downloads.setdefault(principal, asyncio.Semaphore(DOWNLOADS_PER_CALLER_MAX))
         response.semaphores = (caller_slots, self._downloads)
         return response

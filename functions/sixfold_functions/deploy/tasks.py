@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from sixfold import Context
+from sixfold.files.content_store import Owner
 from sixfold_events.types.deploy import DeploymentSpec, Plan, RetirementRequested, TrafficChangeRequested
-from sixfold_functions.deploy import alarms, catalog, fleet, plan
+from sixfold_functions.deploy import alarms, catalog, fleet, owners, plan
 from sixfold_functions.deploy.entries import Reference, Selection
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import sources
@@ -18,6 +19,8 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
     group = deploy_catalog.groups.get(group_id)
     if group is None:
         raise PlanError("DEPLOYMENT_GROUP_MISSING", f"group {spec.group!r} was deleted")
+    owner = Owner(owners.APPLICATION, group.application_id)
+    await owners.take_over(ctx.process, spec, owner)
     if group.compute_platform != "Server":
         platform = group.compute_platform
         code = "INVALID_LAMBDA_CONFIGURATION" if platform == "Lambda" else "ECS_UPDATE_ERROR"
@@ -36,7 +39,7 @@ async def prepare(group_id: str, spec: DeploymentSpec, ctx: Context) -> tuple[st
         ctx.process, outline.alarms, ignore_errors=outline.ignore_alarm_errors
     ):
         raise PlanError("ALARM_ACTIVE", reason)
-    artifact = await sources.resolve_artifact(ctx.process, spec)
+    artifact = await sources.resolve_artifact(ctx.process, spec, owner)
     if not plan.is_blue_green(group_settings, spec):
         return artifact, plan.add_in_place_phases(outline, group_settings, spec, config, zones)
     selection = group_settings.replacements

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability
+from sixfold.capability import Capability, Store
 
 capability = Capability(
     name="git",
     summary="Git repositories over HTTP and SSH, with code review",
     needs=("iam",),
     extra="services",
+    stores=(
+        Store("directory", "git", "all that was pushed, until its repository is deleted", grows=True),
+        Store("topic", "git.catalog", "all pull requests and comments, until their repository is deleted", grows=True),
+    ),
     handlers="sixfold_functions.git.handlers",
     events=("sixfold_events.types.git",),
     topics="sixfold_functions.git.topics:TOPICS",
+    garbage="sixfold_functions.git.retention:find_garbage",
     routes="sixfold_functions.git.routes:routes",
     panels=("sixfold_functions.git.api.panels:repositories", "sixfold_functions.git.api.panels:pulls"),
     commands="sixfold_functions.git.cli.main:app",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format
+from sixfold.capability import Capability, Format, Store
 
 capability = Capability(
     name="iam",
@@ -10,6 +10,10 @@ capability = Capability(
     extra="services",
     events=("sixfold_events.types.iam",),
     topics="sixfold_functions.iam.topics:topics",
+    stores=(
+        Store("directory", "identity", "one small file for each development issuer"),
+        Store("topic", "iam.directory", "one record for each user, role, group, policy and key"),
+    ),
     routes="sixfold_functions.iam.routes:routes",
     checks={"root-key": "sixfold_functions.root_key.checks:problems"},
     formats=(

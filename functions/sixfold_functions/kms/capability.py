@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability
+from sixfold.capability import Capability, Store
 
 capability = Capability(
     name="kms",
     summary="Keys, encryption and signatures, as in AWS KMS",
     needs=("iam",),
     extra="services",
+    stores=(
+        Store("directory", "audit", "the archives of the audit trail, until they are moved elsewhere", grows=True),
+        Store("topic", "kms.audit.archive", "the position of the archive"),
+        Store("directory", "kms", "the root key"),
+        Store("topic", "kms.keys", "one record for each key, alias and grant"),
+        Store("topic", "kms.audit", "about 8 MiB; older records move to the archive"),
+        Store("topic", "kms.audit.checkpoints", "those of the records in kms.audit"),
+        Store("table", "kms.serve/state", "the changes of the last 10 minutes"),
+        Store("table", "kms.checkpoint/trees", "one small row for each audit chain"),
+    ),
     handlers="sixfold_functions.kms.handlers",
     events=("sixfold_events.types.kms",),
     topics="sixfold_functions.kms.topics:topics",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format
+from sixfold.capability import Capability, Format, Store
 
 capability = Capability(
     name="mysql",
@@ -10,6 +10,12 @@ capability = Capability(
     needs=("iam", "kms", "volume"),
     extra="services",
     needs_linux=True,
+    stores=(
+        Store("directory", "mysql", "the data of each database", grows=True),
+        Store("topic", "mysql.backups", "one record for each database"),
+        Store("topic", "mysql.databases", "one record for each database"),
+        Store("topic", "mysql.rows.*", "one checkpoint for each database"),
+    ),
     handlers="sixfold_functions.mysql.handlers",
     events=("sixfold_events.types.mysql",),
     topics="sixfold_functions.mysql.topics:SPECS",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability
+from sixfold.capability import Capability, Store
 
 capability = Capability(
     name="pipeline",
@@ -10,9 +10,29 @@ capability = Capability(
     needs=("git", "iam"),
     extra="services",
     needs_linux=True,
+    stores=(
+        Store("directory", "pipeline/builds", "logs of 30 days, at most 5,000 builds and 2 GiB"),
+        Store("directory", "pipeline/caches", "at most 500 caches and 16 GiB"),
+        Store("directory", "pipeline/scratch", "temporary files, for at most a day"),
+        Store("directory", "pipeline/uploads", "the uploads of running jobs"),
+        Store(
+            "topic",
+            "pipeline.catalog",
+            "one record for each resource, and a limited number of versions of each pipeline",
+        ),
+        Store("topic", "pipeline.status", "the retained executions of each pipeline, by default 100"),
+        Store("table", "pipeline.advance/state", "the retained executions of each pipeline, by default 100"),
+        Store(
+            "table",
+            "pipeline.mirror/pull_requests",
+            "one small row for each pull request of a connected repository",
+            grows=True,
+        ),
+    ),
     handlers="sixfold_functions.pipeline.handlers",
     events=("sixfold_events.types.pipeline",),
     topics="sixfold_functions.pipeline.topics:TOPICS",
+    garbage="sixfold_functions.pipeline.retention:find_garbage",
     routes="sixfold_functions.pipeline.routes:routes",
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",

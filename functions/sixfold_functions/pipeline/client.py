@@ -28,6 +28,7 @@ from sixfold_functions.pipeline.names import NameIndex
 REPLY_TIMEOUT_S = 30.0
 """How long `send` waits for the pipeline functions."""
 _POLL_INTERVAL_S = 0.01
+_DELETED_IDS_MAX = 10_000
 
 
 class RejectedError(UsageError):
@@ -53,6 +54,8 @@ class History:
 
         JSON needs a tenth of the memory of objects, and most are never read.
         """
+        self.deleted_ids: dict[str, None] = {}
+        """The ids of recently deleted executions, oldest first."""
 
     def apply(self, event: Event) -> None:
         """Stores the state in an event of the topic `pipeline.status`."""
@@ -65,8 +68,22 @@ class History:
             self._names.update(pipeline_id, pipeline.name if pipeline.defined else "")
         elif event.document:
             self._executions.setdefault(pipeline_id, {})[execution] = event.document
+            self.deleted_ids.pop(execution, None)
         else:
-            self._executions.get(pipeline_id, {}).pop(execution, None)
+            self.delete(event.entry)
+
+    def delete(self, entry: str) -> None:
+        """Forgets the execution for which the topic has a tombstone."""
+        key, _, execution = entry.partition("/")
+        self._executions.get(PipelineId(key), {}).pop(execution, None)
+        self.deleted_ids[execution] = None
+        if len(self.deleted_ids) > _DELETED_IDS_MAX:
+            del self.deleted_ids[next(iter(self.deleted_ids))]
+
+    def iter_ids(self) -> Iterator[str]:
+        """Yields the ids of all executions, without decoding them."""
+        for documents in self._executions.values():
+            yield from documents
 
     def list_pipelines(self) -> list[Pipeline]:
         """Returns the pipelines that exist and have their name, sorted by name."""

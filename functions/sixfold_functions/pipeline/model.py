@@ -25,6 +25,11 @@ VALUE_PREFIX = "SIXFOLD_VALUE_"
 """Prefix of the environment variables that take the place of `#{…}` in the commands of a build."""
 DECLARATION_BYTES_MAX = 200_000
 """Maximum size of a declaration as JSON. Each execution has a copy, and must fit into one record."""
+RETENTION, RETENTION_MAX = 100, 1000
+"""Default and maximum number of executions that a pipeline keeps, with their artifacts.
+
+An older one is also kept while it runs, or if it was the last to enter a stage or to succeed in it.
+"""
 _IDS = uuid.UUID("5b1f0c1e-6f0d-4c5e-9a55-51f0d0c0de00")
 
 
@@ -423,6 +428,10 @@ class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
     created_at_ms: int = 0
     executions: int = 0
     """The number of the newest execution."""
+    retention: int = RETENTION
+    """How many of the newest executions are kept."""
+    expired: int = 0
+    """The executions up to this number were deleted, except those that are still in use."""
     active: list[str] = []
     """Ids of the executions that have not ended, in queue order."""
     latest: dict[str, str] = {}

@@ -360,6 +360,15 @@ def _set_transition(machine: PipelineStateMachine, request: PipelineSignalled) -
         )
 
 
+def _set_retention(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
+    text = request.option
+    if not (text.isdecimal() and len(text) < 10 and 1 <= int(text) <= model.RETENTION_MAX):
+        raise RejectionError(
+            "Validation", f"the retention is {text[:50]!r}; expected 1 to {model.RETENTION_MAX} executions"
+        )
+    machine.pipeline.retention = int(text)
+
+
 _SIGNALS: Mapping[str, Callable[[PipelineStateMachine, PipelineSignalled], None]] = {
     "stop": _stop,
     "abandon": _stop,
@@ -368,6 +377,7 @@ _SIGNALS: Mapping[str, Callable[[PipelineStateMachine, PipelineSignalled], None]
     "rollback": _rollback,
     "disable": _set_transition,
     "enable": _set_transition,
+    "retain": _set_retention,
 }
 
 

@@ -7,6 +7,7 @@ import json
 import msgspec
 
 from sixfold import Context, clock
+from sixfold_events import Tombstone
 from sixfold_events.types.pipeline import (
     PipelineDefined,
     PipelineStatusChanged,
@@ -17,11 +18,6 @@ from sixfold_functions.pipeline.execution import PipelineStateMachine
 from sixfold_functions.pipeline.model import Declaration, Execution, Pipeline
 
 TABLE = "state"
-EXECUTIONS_MAX = 1000
-"""Number of executions that a pipeline keeps.
-
-An older one is also kept if it was the last to enter a stage or to succeed in it.
-"""
 
 
 def _find_ids_in_use(pipeline: Pipeline) -> set[str]:
@@ -88,30 +84,29 @@ class PipelineRows:
     def _store_execution(self, execution_id: str, execution: Execution | None) -> None:
         """Stores and publishes an execution. None deletes it."""
         key = f"{self._key}/executions/{execution_id}"
+        entry = f"{self._key}/{execution_id}"
         if execution is None:
             self._executions.delete(key)
+            self._ctx.emit(Tombstone(PipelineStatusChanged, entry))
         else:
             self._executions.put(key, execution)
-        document = "" if execution is None else msgspec.json.encode(execution).decode()
-        self._ctx.emit(PipelineStatusChanged(entry=f"{self._key}/{execution_id}", document=document))
+            self._ctx.emit(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(execution).decode()))
 
     async def _remove_old_executions(self, machine: PipelineStateMachine, before: Pipeline) -> list[str]:
         """Deletes the numbers of executions that are no longer kept. Returns the ids of the executions to delete."""
         pipeline = machine.pipeline
-        first_number = max(1, before.executions - EXECUTIONS_MAX + 1)
         if machine.declaration is None:
             last_number = before.executions
             old_ids = [*machine.executions, *before.latest.values()]
         else:
-            last_number = pipeline.executions - EXECUTIONS_MAX
+            last_number = pipeline.expired = max(before.expired, pipeline.executions - pipeline.retention)
             old_ids = []
         retained_ids = _find_ids_in_use(pipeline)
-        newest_number = max(before.executions, pipeline.executions)
         for execution_id in sorted(_find_ids_in_use(before) - retained_ids):
             execution = await self._get_execution(execution_id)  # it may have become too old while it was in use
-            if execution is not None and execution.number <= newest_number - EXECUTIONS_MAX:
+            if execution is not None and execution.number <= last_number:
                 old_ids.append(execution_id)
-        for number in range(first_number, last_number + 1):
+        for number in range(before.expired + 1, last_number + 1):
             key = f"{self._key}/numbers/{number}"
             expired_id = await self._ids.get(key)
             if expired_id is not None and expired_id not in retained_ids:

@@ -141,9 +141,11 @@ async def _deploy(process: Process, work: Work) -> Outcome:
     if not work.inputs:
         raise ConfigurationError("the action has no input artifact to deploy; add one")
     input_artifact = next(iter(work.inputs.values()))
-    archive = await artifacts.as_archive(process, input_artifact, "tar.gz")
+    archive = await artifacts.as_archive(process, input_artifact, "tar.gz", work.execution)
     if await _has_ended(process, work):
         return None
+    recipient = deploy.build_deployment_owner(work.run)
+    await process.objects.share(artifacts.build_owner(archive.execution), archive.digest, recipient)
     configuration = work.action.configuration
     return DeploymentRequested(
         deployment_id=work.run,

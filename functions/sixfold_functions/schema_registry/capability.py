@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability
+from sixfold.capability import Capability, Store
 
 capability = Capability(
     name="schema_registry",
@@ -10,6 +10,7 @@ capability = Capability(
     extra="services",
     events=("sixfold_events.types.schema_registry",),
     topics="sixfold_functions.schema_registry.topics:topics",
+    stores=(Store("topic", "registry.state", "one record for each schema and subject"),),
     routes="sixfold_functions.schema_registry.routes:routes",
     in_every_zone=True,
 )

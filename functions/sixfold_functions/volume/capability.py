@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
-from sixfold.capability import Capability, Format
+from sixfold.capability import Capability, Format, Store
 
 capability = Capability(
     name="volume",
     summary="A volume of six copies with a write quorum of four",
     needs=("iam", "kms"),
     extra="services",
+    stores=(
+        Store(
+            "directory",
+            "volume",
+            "each volume's records, until `sixfold volume trim` or its retention removes them",
+            grows=True,
+        ),
+        Store("directory", "backups", "each volume's backup, for its retention", grows=True),
+        Store("topic", "volume.membership*", "a few records for each replaced node"),
+        Store("topic", "volume.retention*", "a few records for each volume"),
+        Store("topic", "volume.status*", "one record for each volume"),
+        Store("table", "volume.tracker/volumes", "one row for each volume"),
+    ),
     handlers="sixfold_functions.volume.handlers",
     events=("sixfold_events.types.volume",),
     topics="sixfold_functions.volume.topics:DEFAULT_SPECS",

@@ -136,6 +136,13 @@ def read_stored_records(data_dir: Path, topic: str) -> Generator[Record, None, N
     return storage.read_stored_records(data_dir / "bus", topic)
 
 
+def measure_log(data_dir: Path) -> dict[str, int]:
+    """Returns the bytes in the embedded log by topic, and by `<group>/<table>`. Changes nothing. Raises BusError."""
+    from sixfold.bus.embedded import storage
+
+    return storage.measure(data_dir / "bus")
+
+
 def log_has_owner(data_dir: Path) -> bool:
     """Whether a process owns and serves the embedded log. If not, the next process to open the bus will own it."""
     from sixfold.bus import embedded

@@ -119,9 +119,10 @@ async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callabl
                 _apply_record(registry, record, apply)
 
 
-def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event], None]) -> None:
+def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event], None]) -> bool:
+    """Passes the record's event to `apply`, unless it is a tombstone. Returns False if the record is invalid."""
     if record.value is None:
-        return
+        return True
     try:
         apply(registry.decode(record.value, record.headers))
     except (DecodeError, ValueError) as error:
@@ -132,6 +133,8 @@ def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event
             offset=record.offset,
             reason=str(error),
         )
+        return False
+    return True
 
 
 class TopicView:
@@ -150,11 +153,16 @@ class TopicView:
         apply: Callable[[Event], None],
         *,
         stalled_s: float = STALL_TIMEOUT_S,
+        on_tombstone: Callable[[str], None] | None = None,
     ) -> None:
         """Creates a view of `topic`. The method `catch_up` reads the events and passes each to the callback `apply`.
 
         If the bus returns nothing for `stalled_s` seconds, `catch_up` fails, so that no outdated view is used.
+        `on_tombstone` is called with the key of each tombstone.
         """
+        self.invalid_offsets: dict[bytes | None, int] = {}
+        """For each key whose newest record was skipped as invalid, the offset of that record."""
+        self._on_tombstone = on_tombstone
         self._topic = topic
         self._partitions: list[TopicPartition] = []
         self._bus = bus
@@ -186,8 +194,16 @@ class TopicView:
             until = await end_offsets(self._bus, self._partitions)
             async for records in read_to_end(self._consumer, until, stalled_s=self._stalled_s):
                 for record in records:
-                    _apply_record(self._registry, record, self._apply)
+                    self._read(record)
             self._updated_s = started_s
+
+    def _read(self, record: Record) -> None:
+        if _apply_record(self._registry, record, self._apply):
+            self.invalid_offsets.pop(record.key, None)
+        else:
+            self.invalid_offsets[record.key] = record.offset
+        if record.value is None and record.key is not None and self._on_tombstone:
+            self._on_tombstone(record.key.decode(errors="surrogateescape"))
 
     async def close(self) -> None:
         """Closes the consumer."""

@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from sixfold import bus, capability, credentials, errors, platform, topics
+from sixfold import bus, capability, credentials, errors, platform, stores, topics
 from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
@@ -39,6 +39,8 @@ FREE_BYTES_MIN = 100_000_000
 FREE_BYTES_LOW = 2_000_000_000
 """Free space below which there is a warning. A busy system writes this much in some minutes."""
 FREE_FILES_MIN = 1000
+LISTED_BYTES_MIN = 10_000_000
+"""A smaller store is listed only if it grows, or with `--stores`."""
 RESTARTS_MAX = 3
 """A process that was restarted more often gets a warning."""
 REPORT_AGE_MS_MAX = 24 * 3600 * 1000
@@ -57,6 +59,8 @@ class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[Problem] = []
     note: str = ""
     """Why it was skipped."""
+    usage: list[stores.Usage] = []
+    """Only for the check `stores`."""
 
 
 class _SkippedError(Exception):
@@ -82,13 +86,18 @@ async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
             "bus": system.check_connection,
             "functions": system.check_functions,
             "topics": system.check_topics,
+            "stores": system.check_stores,
             "platform": functools.partial(_check_platform, catalog),
             "sandbox": functools.partial(_check_sandbox, catalog),
         }
         for installed_capability in catalog.capabilities:
             for name, reference in installed_capability.checks.items():
                 checks.setdefault(name, functools.partial(_run_capability_check, reference, settings.data_dir))
-        return [await _run_check(name, check) for name, check in checks.items()]
+        results = [await _run_check(name, check) for name, check in checks.items()]
+        return [
+            msgspec.structs.replace(result, usage=system.usage) if result.check == "stores" else result
+            for result in results
+        ]
 
 
 async def _run_check(name: str, check: Check) -> CheckResult:
@@ -231,6 +240,7 @@ class _SystemChecks:
         self._status: control.SystemStatus | None = None
         self._bus: bus.Bus | None = None
         self._topics: Mapping[str, bus.TopicSpec] | None = None
+        self.usage: list[stores.Usage] = []
 
     async def check_processes(self) -> AsyncIterator[Problem]:
         """Finds processes that crash or are stopped, and a system that was killed."""
@@ -345,6 +355,19 @@ class _SystemChecks:
                     "give them the same number while they are empty; otherwise see docs/guides/co-partitioning.md",
                 )
 
+    def check_stores(self) -> Iterator[Problem]:
+        """Measures each directory, topic and table. Finds those that grow, and are larger than the free space."""
+        data_dir = self._settings.data_dir
+        sizes = {}
+        if self._topics and self._settings.bus_url.startswith("embedded:"):
+            sizes = bus.measure_log(data_dir)
+        self.usage = stores.measure(data_dir, self._catalog, self._topics or {}, sizes)
+        stats = os.statvfs(_find_nearest_existing(data_dir))
+        for usage in self.usage:
+            if usage.grows and (usage.size_bytes or 0) > stats.f_bavail * stats.f_frsize:
+                description = f"the {usage.kind} {usage.name} grows, and is larger than the free space: {usage.rule}"
+                yield Problem(description, "see docs/operations/disk-space.md", is_warning=True)
+
 
 def _has_gateway(status: control.SystemStatus) -> bool:
     return any(
@@ -382,6 +405,9 @@ async def doctor(
     port: Annotated[
         int, typer.Option("--port", min=0, max=65535, help="Port on which you will start the gateway.")
     ] = plan.PORT,
+    all_stores: Annotated[
+        bool, typer.Option("--stores", help="List all directories, topics and tables, not only large and growing ones.")
+    ] = False,
     only: base.OnlyOption = None,
 ) -> Result:
     """Find frequent faults of a set-up, and say how to fix each. Changes nothing, and needs no running system.
@@ -393,19 +419,28 @@ async def doctor(
     with Wait("running the checks"):
         results = await run_checks(base.get_settings(ctx), port)
     has_fault = any(result.status == "fault" for result in results)
-    return Result(results, Markup(_format_report(results)), exit_code=int(has_fault))
+    return Result(results, Markup(_format_report(results, all_stores=all_stores)), exit_code=int(has_fault))
 
 
-def _format_report(results: Sequence[CheckResult]) -> str:
+def _format_report(results: Sequence[CheckResult], *, all_stores: bool) -> str:
     lines = []
     for result in results:
         note = f": {output.escape_markup(result.note)}" if result.note else ""
         lines.append(f"{_colorize(result.status)} {output.escape_markup(result.check)}{note}")
+        for usage in result.usage:
+            size_bytes = usage.size_bytes or 0
+            if all_stores or size_bytes >= LISTED_BYTES_MIN or (usage.grows and usage.size_bytes != 0):
+                lines.append(f"        {output.escape_markup(_format_usage(usage))}")
         for problem in result.problems:
             lines.append(f"        {output.escape_markup(problem.description)}")
             lines.append(f"        [bold]To fix it:[/bold] {output.escape_markup(problem.fix)}")
     warnings = [problem.is_warning for result in results for problem in result.problems]
     return "\n".join([*lines, "", f"faults: {warnings.count(False)}, warnings: {warnings.count(True)}"])
+
+
+def _format_usage(usage: stores.Usage) -> str:
+    size = "unknown" if usage.size_bytes is None else f"{usage.size_bytes / 1e6:,.1f} MB"
+    return f"{size:>12}  {usage.kind} {usage.name}{' (grows)' if usage.grows else ''}: {usage.rule}"
 
 
 def _colorize(status: str) -> str:

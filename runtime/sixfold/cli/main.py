@@ -205,6 +205,7 @@ COMMANDS = {
     "doctor": CommandEntry("sixfold.cli.doctor:doctor", "Find faults of the set-up, and how to fix them.", _SYSTEM),
     "tls": CommandEntry("sixfold.cli.tls:app", "Print the certificate authority of the gateway.", _SYSTEM),
     "clock": CommandEntry("sixfold.cli.clock:app", "Confirm that time has passed.", _SYSTEM),
+    "gc": CommandEntry("sixfold.cli.gc:gc", "Delete stored objects that nothing needs.", _SYSTEM),
     "upgrade": CommandEntry("sixfold.cli.doctor:upgrade", "Check that this version can read the data.", _SYSTEM),
     "new": CommandEntry("sixfold.cli.generate:new", "Write a function for an existing topic.", _EVENTS),
     "publish": CommandEntry("sixfold.cli.publish:publish", "Publish events.", _EVENTS),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Iterable, Sequence
@@ -15,7 +16,7 @@ from starlette.responses import Response
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors
+from sixfold import capability, errors, garbage_collection
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
 from sixfold.credentials import Verifier
@@ -50,6 +51,7 @@ def create_app(
     for installed_capability in capabilities:
         if installed_capability.routes:
             routes.extend(capability.resolve(installed_capability.routes)(gateway))
+    _schedule_garbage_collection(gateway, capabilities)
     aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected)
     if gateway.aws:
         # Public, because the endpoint authorizes each operation itself. First, because routes are tried in order.
@@ -90,6 +92,23 @@ def create_app(
         },
         lifespan=_build_lifespan(gateway),
     )
+
+
+def _schedule_garbage_collection(gateway: Gateway, capabilities: Sequence[Capability]) -> None:
+    """Makes the garbage collection start and stop with the gateway, which already has the references in memory."""
+    tasks: list[asyncio.Task[None]] = []
+
+    async def start() -> None:
+        tasks.append(asyncio.create_task(garbage_collection.run_periodically(gateway.process, capabilities), name="gc"))
+
+    async def stop() -> None:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    if any(provider.garbage for provider in capabilities):
+        gateway.on_start.append(start)
+        gateway.on_stop.append(stop)
 
 
 def mount(routes: Sequence[Route]) -> list[StarletteRoute]:

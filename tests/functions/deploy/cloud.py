@@ -23,7 +23,8 @@ from tests.functions.deploy.local_system import System, hooks, running_system
 from tests.support.waiting import eventually
 
 from sixfold import credentials
-from sixfold_functions.deploy import model, settings
+from sixfold.files.content_store import Owner
+from sixfold_functions.deploy import model, owners, settings
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.capability import capability as identity
 
@@ -95,9 +96,11 @@ class Cloud:
         """The id of a new deployment, by default of the sample."""
         revision = SAMPLE
         if files:
+            application = self.api.get_application(applicationName=names["applicationName"])["application"]
+            owner = Owner(owners.APPLICATION, application["applicationId"])
             location = {
-                "bucket": sources.OWN_BUCKET,
-                "key": self.loop.call(self.system.store, files),
+                "bucket": owners.BUCKET,
+                "key": self.loop.call(self.system.store, files, owner),
                 "bundleType": "tgz",
             }
             revision = {"revisionType": "S3", "s3Location": location}

@@ -137,15 +137,15 @@ class System:
         agent.send_signal(signal_number)
         await agent.wait()
 
-    async def store(self, files: Mapping[str, str]) -> str:
+    async def store(self, files: Mapping[str, str], owner: content_store.Owner) -> str:
         """The artifact of a revision with these files."""
         directory, packed = self.data_dir / "packing", self.data_dir / "packed.tar.gz"
         shutil.rmtree(directory, ignore_errors=True)
         bundle.pack(write_files(directory, files), packed)
-        return await content_store.DirectoryObjects(self.data_dir / "artifacts").put(packed)
+        return await self.process.objects.put(owner, packed)
 
     async def request(self, name: str, files: Mapping[str, str], **changes: Any) -> None:
-        request = build_request(name, await self.store(files), **changes)
+        request = build_request(name, await self.store(files, client.build_deployment_owner(name)), **changes)
         await Publisher(self.process.require_bus(), source="/test").publish(request)
 
     async def wait_for_state(

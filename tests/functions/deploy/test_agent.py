@@ -33,11 +33,12 @@ from sixfold.files import system_file
 from sixfold.publisher import Publisher
 from sixfold.supervisor import plan, supervisor_channel
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentStepReported, Step
-from sixfold_functions.deploy import model, routes, signed_command
+from sixfold_functions.deploy import catalog, model, routes, signed_command
 from sixfold_functions.deploy.agent import agent, service
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX
 from sixfold_functions.deploy.capability import capability
+from sixfold_functions.deploy.owners import build_deployment_owner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
@@ -124,7 +125,7 @@ async def send(
         application="web",
         revision="abc",
         appspec="appspec.yml",
-        artifact=await system.store(files),
+        artifact=await system.store(files, build_deployment_owner("never-requested")),
         events=(),
         expires_at_ms=clocks.now_ms(CLOCK) + 3_600_000,
     )
@@ -255,6 +256,20 @@ async def test_an_artifact_is_downloaded_once_unless_it_is_damaged_and_five_revi
     assert (end.lifecycle_event, end.error_code, "404" in end.message) == ("DownloadBundle", "UnknownError", True)
     stored.write_bytes(content)
     await (await sent[0].send_next(model.INSTALL, deployment_id="kept-again")).assert_succeeds()
+
+
+@pytest.mark.slow
+async def test_the_revisions_of_a_deleted_group_are_deleted(
+    deployed_system: System, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routes, "CATALOG_AGE_S_MAX", 0.0)
+    files, revisions = hooks(AfterInstall="true"), deployed_system.directory("i-1") / "revisions"
+    await (await send(deployed_system, files, group_id="deleted")).assert_succeeds()
+    await catalog.write(deployed_system.process, catalog.GROUPS.delete("deleted"))
+    for _ in range(2):  # each command ends a poll, and only the second poll names the group for certain
+        await (await send(deployed_system, files, group_id="other")).assert_succeeds()
+    await eventually(lambda: not (revisions / "deleted").exists(), "the revisions are deleted")
+    assert (revisions / "other").exists()
 
 
 async def test_a_download_is_repeated_while_the_gateway_is_busy(
@@ -408,13 +423,13 @@ async def test_a_second_agent_does_not_start_in_the_directory_of_another(deploye
 
 
 async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_restore_lowers_offsets() -> None:
-    responses = [([{"position": 7}], False), UnreachableError("away"), EOFError]
+    responses = [([{"position": 7}], False, []), UnreachableError("away"), EOFError]
     with (
         mock.patch.object(agent, "Connection") as connection,
         mock.patch.object(agent, "compute_backoff_s", return_value=0),
     ):
         (poll := connection.return_value.poll_commands).side_effect = responses
-        polling = agent.Agent(mock.Mock(), log=mock.Mock(), ready=mock.Mock())
+        polling = agent.Agent(mock.Mock(directory=os.devnull), log=mock.Mock(), ready=mock.Mock())
         with mock.patch.object(polling, "_receive"), pytest.raises(EOFError):
             polling._poll()
     assert [call.args[0] for call in poll.call_args_list] == [-1, 7, -1]

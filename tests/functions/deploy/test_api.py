@@ -24,9 +24,8 @@ from tests.support.waiting import wait_for_next_ms
 from sixfold import credentials
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.deploy import catalog, registration
+from sixfold_functions.deploy import catalog, owners, registration
 from sixfold_functions.deploy.api import revisions, service
-from sixfold_functions.deploy.revision import sources
 
 ARN = "arn:aws:codedeploy:local:000000000000:"
 PAGE = Page(ROOT / "docs" / "services" / "codedeploy-api.md")
@@ -201,7 +200,7 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
     cloud.loop.call(cloud.system.start_agent, name, name)
     cloud.loop.call(lambda: cloud.system.deploy(f"{name}:1", hooks(AfterInstall="true"), group=name))
     first = cloud.wait_for_status(f"{name}:1", "Succeeded")
-    assert first["revision"]["s3Location"]["bucket"] == sources.OWN_BUCKET
+    assert first["revision"]["s3Location"]["bucket"] == owners.BUCKET
     info = cloud.api.batch_get_deployment_groups(applicationName="web", deploymentGroupNames=[name, "none"])
     assert [group["autoScalingGroups"] for group in info["deploymentGroupsInfo"]] == [[{"name": name}]]
     cloud.api.update_deployment_group(applicationName="web", currentDeploymentGroupName=name, serviceRoleArn=cloud.role)

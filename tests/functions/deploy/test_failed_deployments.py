@@ -13,10 +13,10 @@ from tests.functions.deploy.local_system import build_request, hooks, write_file
 from tests.support import disks
 
 from sixfold.errors import UsageError
-from sixfold.files import content_store
 from sixfold.testing import Harness, ManualClock
 from sixfold_events.types.deploy import AgentCommandIssued, DeployCatalogChanged, DeploymentChanged, DeploymentFinished
 from sixfold_functions.deploy import handlers, settings
+from sixfold_functions.deploy.owners import build_deployment_owner
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
 
@@ -38,7 +38,7 @@ async def running_group(data_dir: Path, *instances: str) -> AsyncIterator[Harnes
 
 async def request(harness: Harness, name: str, directory: Path, **changes: str) -> None:
     bundle.pack(write_files(directory, hooks(ApplicationStart="true")), packed := directory.with_suffix(".tar.gz"))
-    artifact = await content_store.DirectoryObjects(harness.data_dir / "artifacts").put(packed)
+    artifact = await harness.process.objects.put(build_deployment_owner(name), packed)
     await harness.publish(build_request(name, artifact, **changes))
 
 

@@ -21,6 +21,7 @@ import pytest
 from sixfold.catalog import Catalog
 from sixfold.errors import TemporaryError, UsageError
 from sixfold.files.archive import unpack
+from sixfold.files.content_store import Owner
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy.plan import PlanError
@@ -32,6 +33,7 @@ FILES = {
     "web-1/run.sh": (stat.S_IFREG | 0o700, b"#!/bin/sh\n"),
     "web-1/link": (stat.S_IFLNK | 0o777, b"run.sh"),
 }
+OWNER = Owner("application", "1")
 COMMIT = "c" * 40
 
 
@@ -69,7 +71,7 @@ async def fetch(process: Process, location: dict[str, Any] | None, *, artifact: 
         location=json.dumps(location) if location else "",
         options=json.dumps(options),
     )
-    return await sources.resolve_artifact(process, spec)
+    return await sources.resolve_artifact(process, spec, OWNER)
 
 
 async def rejection(process: Process, location: dict[str, Any] | None, **options: str) -> str:
@@ -182,7 +184,9 @@ async def test_the_keys_for_backups_are_never_used_for_revisions(
 
 
 async def test_zip_tar_and_tgz_become_the_same_artifact(process: Process, tmp_path: Path) -> None:
-    keys = [await process.objects.put(archive) for archive in (build_zip(), build_tar(), gzip.compress(build_tar()))]
+    keys = [
+        await process.objects.put(OWNER, archive) for archive in (build_zip(), build_tar(), gzip.compress(build_tar()))
+    ]
     (artifact,) = {await fetch(process, s3(key, "sixfold")) for key in keys}
     assert await fetch(process, s3(artifact, "sixfold", bundleType="tgz")) == artifact
     unpack(process.objects.directory / artifact, tmp_path / "out", "web-1/")
@@ -204,7 +208,7 @@ async def test_zip_tar_and_tgz_become_the_same_artifact(process: Process, tmp_pa
     ids=lambda value: value if isinstance(value, str) else "",
 )
 async def test_a_bad_archive_is_rejected_with_the_reason(process: Process, content: bytes, message: str) -> None:
-    rejected = await rejection(process, s3(await process.objects.put(content), "sixfold"))
+    rejected = await rejection(process, s3(await process.objects.put(OWNER, content), "sixfold"))
     assert rejected.startswith("INVALID_REVISION")
     assert message in rejected
 
@@ -222,7 +226,7 @@ async def test_a_location_that_could_name_another_address_is_rejected(
 
 
 async def test_an_artifact_is_read_once_but_must_exist_and_have_its_digest(process: Process) -> None:
-    artifact = await process.objects.put(gzip.compress(build_tar()))
+    artifact = await process.objects.put(OWNER, gzip.compress(build_tar()))
     assert await fetch(process, None, artifact=artifact, sha256=artifact) == artifact
     assert "has the SHA-256" in await rejection(process, None, artifact=artifact, sha256="0" * 64)
     (process.objects.directory / artifact).write_bytes(b"not read again")

@@ -22,6 +22,7 @@ from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
 from sixfold_functions.deploy import registration, routes, signed_command
 from sixfold_functions.deploy.agent.gateway_client import Connection, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.deploy.owners import build_deployment_owner
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 HOOK = hooks(AfterInstall='echo ran >> "$INSTANCE_ROOT/count"')
@@ -65,7 +66,7 @@ async def test_a_fake_gateway_gets_no_secret_of_an_instance(tmp_path: Path) -> N
         port = server.sockets[0].getsockname()[1]
         connection = Connection(Settings("i-1", f"http://127.0.0.1:{port}", str(tmp_path), str(credential), ""))
         with pytest.raises(UnreachableError):
-            await asyncio.to_thread(connection.poll_commands, -1, 0)
+            await asyncio.to_thread(connection.poll_commands, -1, 0, [])
     assert b"Credential=agent-i-1/" in requests[0]
     assert credential.read_bytes().strip() not in requests[0]
 
@@ -143,7 +144,7 @@ async def test_downloads_take_turns(
         running_system(tmp_path) as own,
         httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=60) as client,
     ):
-        artifact = await own.process.objects.put(random.Random(1).randbytes(32 << 20))
+        artifact = await own.process.objects.put(build_deployment_owner("d1"), random.Random(1).randbytes(32 << 20))
 
         async def start_download() -> httpx.Response:
             return await client.send(client.build_request("GET", f"/deploy/artifacts/{artifact}"), stream=True)

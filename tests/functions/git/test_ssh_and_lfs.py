@@ -34,6 +34,7 @@ from tests.support.waiting import eventually
 
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files import system_file
+from sixfold.files.content_store import Owner
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.catalog import Kind
 from sixfold_functions.git import catalog, settings
@@ -224,14 +225,14 @@ async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str)
         assert ((copy / "tool.bin").read_bytes() == CONTENT, os.access(copy / "tool.bin", os.X_OK)) == (True, True)
     await git.commit(directory, "more.bin", b"more")
     await git("push", "origin", "main", cwd=directory)
-    assert await team.system.process.objects.exists(hashlib.sha256(b"more").hexdigest())
+    assert await team.repositories.lfs.size(team.repositories.path(name), hashlib.sha256(b"more").hexdigest()) == 4
     with pytest.raises(GitFailedError, match="does not support LFS locks"):
         await git("lfs", "lock", "tool.bin", cwd=directory)
 
 
 async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team) -> None:
     await team.repositories.create("team-lfs")
-    await team.system.process.objects.put(CONTENT)  # as an artifact of a build
+    await team.system.process.objects.put(Owner("execution", "1"), CONTENT)
     pointer, wrong = {"oid": OID, "size": len(CONTENT)}, hashlib.sha256(b"wrong").hexdigest()
     async with team.system.http(operator=True) as http:
         http.base_url = httpx.URL(f"{team.system.url}/git/team-lfs.git/info/lfs/objects/")
@@ -257,8 +258,12 @@ async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team
         ]
         for method, path, body, status in requests:
             assert (await http.request(method, path, **body)).status_code == status, (method, path)
-        assert not await team.system.process.objects.exists(wrong)
+        assert not (team.system.process.objects.directory / wrong).exists()
         assert "actions" not in await call_batch("upload")
+        for damaged in (CONTENT[:-1] + bytes([CONTENT[-1] ^ 1]), b""):
+            (team.system.process.objects.directory / OID).write_bytes(damaged)
+            assert "upload" in (await call_batch("upload"))["actions"]
+            assert (await http.put(OID, content=CONTENT)).status_code == 200
         await team.run_command("archive", "team-lfs")
         assert (await http.put(wrong, content=b"wrong")).status_code == 403
         assert (await http.get(OID)).content == CONTENT

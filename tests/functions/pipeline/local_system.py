@@ -17,6 +17,7 @@ from sixfold.clock import SystemClock
 from sixfold.functions import AnyFunction
 from sixfold.testing import Harness
 from sixfold_events.types.iam import RoleDefined
+from sixfold_functions.deploy import topics as deploy_topics
 from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.push_events import PushEventPublisher
@@ -36,7 +37,7 @@ EVENTS = [
 
 def harness(data_dir: Path, *functions: AnyFunction) -> Harness:
     """The functions on the embedded bus. The clock is the real one, as records older than a year are deleted."""
-    topics = (*TOPICS, *iam_topics.topics, catalog.STORE.topic)
+    topics = (*TOPICS, *deploy_topics.TOPICS, *iam_topics.topics, catalog.STORE.topic)
     return Harness(*functions, data_dir=data_dir, clock=SystemClock(), events=EVENTS, topics=topics)
 
 

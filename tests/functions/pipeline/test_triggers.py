@@ -7,7 +7,6 @@ import io
 import tarfile
 from typing import Any
 
-import pytest
 from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
@@ -17,6 +16,7 @@ from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.deploy import catalog as deploy_catalog
+from sixfold_functions.deploy.client import build_deployment_owner
 from sixfold_functions.deploy.entries import Alarm
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import client, handlers, tasks, triggers
@@ -106,7 +106,11 @@ async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Ha
     await harness.publish_records(NewRecord(pushed.topic, pushed.value, pushed.key, pushed.headers))
     await harness.until_idle()
     [request] = await harness.emitted(DeploymentRequested)
-    with tarfile.open(fileobj=io.BytesIO(await harness.process.objects.get(request.artifact))) as packed:
+    with tarfile.open(
+        fileobj=io.BytesIO(
+            await harness.process.objects.get(build_deployment_owner(request.deployment_id), request.artifact)
+        )
+    ) as packed:
         assert (request.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])
     fields = {name: getattr(request, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
     rollback = fields | {"creator": f"rollback:{request.deployment_id}", "deployment_id": "r"}
@@ -180,11 +184,12 @@ def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> N
 
 
 async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its_sequence(
-    harness: Harness, world: World, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, world: World
 ) -> None:
-    monkeypatch.setattr("sixfold_functions.pipeline.rows.EXECUTIONS_MAX", 2)
     for note in "12345":
         await world.run(GATE, note=note)
+    pipeline_id = (await client.read_history(harness.process)).pipeline("web").id
+    await client.send(harness.process, PipelineSignalled(pipeline=pipeline_id, signal="retain", actor="x", option="2"))
     retained = [(execution.number, execution.phase.value) for execution in await world.executions()]
     assert retained == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
     oldest, web = (await world.executions())[-1].id, (await world.executions())[-1].pipeline_id

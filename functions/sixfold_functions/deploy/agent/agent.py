@@ -139,6 +139,8 @@ def _write_journal(path: str, document: Document) -> None:
 LONG_POLL_S = 25.0
 REPORTS_MAX = 32
 """The gateway's limits for a long poll and for the reports in one request; see `messages.py`."""
+GROUPS_PER_POLL_MAX = 50
+"""Number of groups for which one poll asks whether they still exist."""
 BACKOFF_S, BACKOFF_S_MAX = 0.4, 10.0
 """First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
 STOP_TIMEOUT_S = 7.0
@@ -315,17 +317,41 @@ class Agent:
         after, failures, wait_s = -1, 0, 0.0
         while not self._stopping:
             try:
-                envelopes, role = self._connection.poll_commands(after, wait_s)
+                envelopes, role, deleted_ids = self._connection.poll_commands(after, wait_s, self._list_groups())
                 if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
                     wait_s = LONG_POLL_S
                     self._ready()
                 for envelope in envelopes:
                     self._receive(envelope, role)
+                for group_id in deleted_ids:
+                    self._delete_revisions(group_id)
             except (GatewayError, ChildProcessError) as error:
                 after, failures = -1, failures + 1  # the system may come back from a restore, with lower offsets
                 self._back_off("cannot receive commands", error, failures)
             else:
                 after, failures = max([after, *(envelope["position"] for envelope in envelopes)]), 0
+
+    def _list_groups(self) -> list[str]:
+        """Returns the ids of the groups that have revisions here; a random selection if there are many."""
+        try:
+            names = os.listdir(os.path.join(self._settings.directory, "revisions"))
+        except OSError:
+            return []
+        group_ids = [name for name in names if name.isascii() and name.replace("-", "").isalnum()]
+        return random.SystemRandom().sample(group_ids, min(len(group_ids), GROUPS_PER_POLL_MAX))
+
+    def _delete_revisions(self, group_id: str) -> None:
+        """Deletes the revisions of a deleted group, unless a command still uses them. Installed files stay."""
+        import shutil  # seldom needed, and a waiting agent should be small
+
+        with self._changed:  # only this thread accepts commands, so none can arrive during the deletion
+            if any(command["group_id"] == group_id for command in self._journal.commands.values()):
+                return
+        directory = Path(self._settings.directory)
+        for path in (directory / "instructions").glob(f"{group_id}[-_]*"):
+            path.unlink(missing_ok=True)
+        shutil.rmtree(directory / "revisions" / group_id, ignore_errors=True)
+        self._log("info", "deleted the revisions of a deleted group", action="deploy.agent.pruned", group=group_id)
 
     def _receive(self, envelope: Document, role: bool) -> None:
         """Verifies the command in `envelope` in a child process, and accepts the command if it is valid.

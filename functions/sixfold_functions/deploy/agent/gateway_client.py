@@ -59,24 +59,31 @@ class Connection:
                 f"{gateway} does not contain the gateway's URL ({error}); start the system, or set --gateway to a URL"
             ) from error
 
-    def poll_commands(self, after: int, wait_s: float) -> tuple[list[dict[str, Any]], bool]:
+    def poll_commands(
+        self, after: int, wait_s: float, group_ids: list[str]
+    ) -> tuple[list[dict[str, Any]], bool, list[str]]:
         """Fetches this instance's signed commands from the gateway, starting after the offset given as `after`.
 
-        Waits up to `wait_s` for a command. Returns the commands, and whether the instance has an IAM role.
+        Waits up to `wait_s` for a command. Returns the commands, whether the instance has an IAM role, and those of
+        `group_ids` whose groups were deleted.
         """
         path = f"/deploy/agents/{self._settings.instance}/commands?after={after}&wait={wait_s:g}"
+        if group_ids:
+            path += f"&groups={'.'.join(group_ids)}"
         with self._request("GET", path, wait_s=wait_s) as response:
             body = _read(response, RESPONSE_BYTES_MAX)
         try:
             document = json.loads(body)
-            return [
+            envelopes = [
                 {
                     "position": int(envelope["position"]),
                     "payload": str(envelope["payload"]),
                     "signature": str(envelope["signature"]),
                 }
                 for envelope in document["commands"]
-            ], bool(document.get("role"))
+            ]
+            deleted_ids = [group_id for group_id in group_ids if group_id in document.get("deleted_groups", ())]
+            return envelopes, bool(document.get("role")), deleted_ids
         except (LookupError, TypeError, ValueError, OverflowError, RecursionError) as error:
             raise UnreachableError(f"the gateway sent an invalid response: {error!r}") from error
 

@@ -35,6 +35,8 @@ class Commands(msgspec.Struct, frozen=True, omit_defaults=True):
     commands: list[Envelope]
     role: bool = False
     """Whether the instance has a profile. If so, its scripts get credentials for the role."""
+    deleted_groups: list[str] = []
+    """Those of the ids in the poll's parameter `groups` whose groups were deleted. The agent deletes their revisions."""
 
 
 class InstanceCredentials(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -95,13 +95,14 @@ async def create(
     if replace_with:
         options["targetInstances"] = {"autoScalingGroups": [replace_with]}
     artifact, name = "", commit or sha256 or "s3"
+    deployment_id = model.derive_deployment_id(secrets.token_hex())
     if directory:
-        artifact = await _store_directory(process, directory)
+        artifact = await _store_directory(process, deployment_id, directory)
         name = _read_head_commit(directory) or artifact[:40]
     elif repository:
-        artifact, name = await _store_commit(process, repository, commit or "HEAD")
+        artifact, name = await _store_commit(process, deployment_id, repository, commit or "HEAD")
     request = DeploymentRequested(
-        deployment_id=model.derive_deployment_id(secrets.token_hex()),
+        deployment_id=deployment_id,
         application=application,
         group=group,
         revision=revision or name,
@@ -134,15 +135,15 @@ def _build_location(github: str, commit: str, s3: str) -> dict[str, Any]:
     return {"revisionType": "S3", "s3Location": {"bucket": match[1], "key": match[2], "bundleType": kind}}
 
 
-async def _store_directory(process: Process, directory: Path) -> str:
+async def _store_directory(process: Process, deployment_id: str, directory: Path) -> str:
     from sixfold_functions.deploy.revision import bundle
 
     with tempfile.NamedTemporaryFile(prefix="sixfold-deploy-") as file:
         bundle.pack(directory, Path(file.name))
-        return await process.objects.put(Path(file.name))
+        return await process.objects.put(client.build_deployment_owner(deployment_id), Path(file.name))
 
 
-async def _store_commit(process: Process, repository: str, revision: str) -> tuple[str, str]:
+async def _store_commit(process: Process, deployment_id: str, repository: str, revision: str) -> tuple[str, str]:
     """Returns the artifact with the files of a commit, and the commit's id."""
     from sixfold_functions.git.client import open_repositories
 
@@ -150,7 +151,7 @@ async def _store_commit(process: Process, repository: str, revision: str) -> tup
     commit = repositories.resolve(repository, revision)
     with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
         await repositories.checkout(repository, commit, Path(directory) / "copy")
-        return await _store_directory(process, Path(directory) / "copy"), commit
+        return await _store_directory(process, deployment_id, Path(directory) / "copy"), commit
 
 
 def _read_head_commit(directory: Path) -> str:

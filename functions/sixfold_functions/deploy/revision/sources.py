@@ -23,7 +23,9 @@ import msgspec
 from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import content_store, private_files, yaml_document
 from sixfold.files.archive import ArchiveError, convert
+from sixfold.files.content_store import Owner
 from sixfold_events.types.deploy import DeploymentSpec
+from sixfold_functions.deploy import owners
 from sixfold_functions.deploy.plan import PlanError
 from sixfold_functions.deploy.revision import bundle
 
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
 
     from sixfold.process import Process
 
-OWN_BUCKET = "sixfold"
-"""The name of the system's object store in an S3 location. The key is an artifact's digest."""
 S3_ENDPOINT = "SIXFOLD_DEPLOY_S3_ENDPOINT"
 """URL of the S3-like store that has revisions; Amazon S3 by default."""
 S3_REGION = "SIXFOLD_DEPLOY_S3_REGION"
@@ -80,8 +80,10 @@ class _Options(msgspec.Struct, frozen=True):
     sha256: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-fA-F]{64})?\Z")] = ""
 
 
-async def resolve_artifact(process: Process, spec: DeploymentSpec) -> str:
+async def resolve_artifact(process: Process, spec: DeploymentSpec, owner: Owner) -> str:
     """Checks that a deployment's revision is a valid `.tar.gz` in the object store, and returns its digest.
+
+    `owner` is the deployment's application. Only its objects can be deployed, and it owns what is downloaded.
 
     First downloads the revision from `spec.location`, unless `spec.artifact` already has its digest. Raises
     PlanError if the revision is missing or invalid, and other errors if a retry may help.
@@ -94,9 +96,10 @@ async def resolve_artifact(process: Process, spec: DeploymentSpec) -> str:
     try:
         if not spec.location:  # with a location, `expected` is the digest of the download, and `_fetch` checks it
             _check_digest(spec.artifact, expected)
-        artifact = spec.artifact or await _fetch(process, location, expected)
-        await _validate(process, artifact, spec.appspec)
-    except content_store.ObjectNotFoundError as error:
+        artifact = spec.artifact or await _fetch(process, owner, location, expected)
+        await process.objects.share(owner, artifact, owner)  # a collection that has not seen this deployment keeps it
+        await _validate(process, owner, artifact, spec.appspec)
+    except (content_store.ObjectNotFoundError, content_store.CorruptObjectError) as error:
         raise PlanError(_MISSING, str(error)) from error
     except (content_store.ObjectError, ArchiveError, yaml_document.DocumentError) as error:
         raise PlanError(_INVALID, str(error)) from error
@@ -125,33 +128,33 @@ def _open_validation_cache(_process: Process) -> dict[tuple[str, str], None]:
     return {}
 
 
-async def _validate(process: Process, artifact: str, appspec: str) -> None:
-    if await process.objects.size(artifact) > bundle.DOWNLOAD_BYTES_MAX:
+async def _validate(process: Process, owner: Owner, artifact: str, appspec: str) -> None:
+    if await process.objects.size(owner, artifact) > bundle.DOWNLOAD_BYTES_MAX:
         raise _too_large_error()
     validated = await process.resources.get(_open_validation_cache)
     if (artifact, appspec) in validated:
         return
     with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
         path = Path(directory) / "bundle.tar.gz"
-        await process.objects.save(artifact, path)
+        await process.objects.save(owner, artifact, path)
         await asyncio.to_thread(bundle.inspect, path, appspec)
     validated[artifact, appspec] = None
     if len(validated) > VALIDATED_MAX:
         del validated[next(iter(validated))]
 
 
-async def _fetch(process: Process, location: _Location, expected: str) -> str:
+async def _fetch(process: Process, owner: Owner, location: _Location, expected: str) -> str:
     """Downloads the revision (the files to deploy) from `location`, and stores it as a `.tar.gz`.
 
     Returns the digest of the stored archive. `expected` is the SHA-256 that the download must have; empty skips this
     check.
     """
     s3, github = location.s3, location.github
-    if s3 and s3.bucket == OWN_BUCKET and s3.bundle_type == "tgz":
+    if s3 and s3.bucket == owners.BUCKET and s3.bundle_type == "tgz":
         _check_digest(s3.key, expected)
         return s3.key
     if s3:
-        chunks = _from_own_store(process, s3.key) if s3.bucket == OWN_BUCKET else _from_s3(s3)
+        chunks = _from_own_store(process, owner, s3.key) if s3.bucket == owners.BUCKET else _from_s3(s3)
     elif github:
         chunks = _from_github(github, _find_token(process.data_dir, github.repository))
     else:
@@ -160,7 +163,7 @@ async def _fetch(process: Process, location: _Location, expected: str) -> str:
         fetched, converted = Path(directory) / "fetched", Path(directory) / "bundle.tar.gz"
         _check_digest(await _save(chunks, fetched), expected)
         await asyncio.to_thread(convert, fetched, converted)
-        return await process.objects.put(converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
+        return await process.objects.put(owner, converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
 
 
 async def _save(chunks: AsyncGenerator[bytes], target: Path) -> str:
@@ -187,8 +190,8 @@ def _too_large_error() -> PlanError:
     return PlanError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
 
 
-async def _from_own_store(process: Process, digest: str) -> AsyncGenerator[bytes]:
-    async for chunk in process.objects.open(digest):
+async def _from_own_store(process: Process, owner: Owner, digest: str) -> AsyncGenerator[bytes]:
+    async for chunk in process.objects.open(owner, digest):
         yield chunk
 
 

@@ -1,24 +1,22 @@
 """Git LFS objects: their bytes are in the system's object store, under their SHA-256, which is also their LFS id.
 
 The store also holds build artifacts and the objects of other repositories. So a repository may read an object only
-after the whole object was uploaded to that repository. An empty file `sixfold/lfs/<id>` in the repository records that.
+after the whole object was uploaded to that repository, which makes the repository an owner of it.
 
 Source: git-lfs, `docs/spec.md`.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import hashlib
 import re
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from pathlib import Path
 
-from sixfold import platform
 from sixfold.files import content_store
 from sixfold_functions.git.storage.errors import LfsObjectError
 
+OWNER_KIND = "repository"
 OID = re.compile(r"[0-9a-f]{64}")
 POINTER_BYTES_MAX = 1024
 _POINTER = re.compile(rb"version https://git-lfs\.github\.com/spec/v1\noid sha256:([0-9a-f]{64})\nsize (\d{1,19})\n")
@@ -33,32 +31,31 @@ def parse_pointer(content: bytes) -> tuple[str, int] | None:
 class LfsStore:
     """The LFS objects of all repositories. The argument `repository` is a repository's directory."""
 
-    def __init__(self, objects: content_store.Objects) -> None:
+    def __init__(self, objects: content_store.DirectoryObjects, read_id: Callable[[Path], str]) -> None:
+        """`read_id` returns the unique id of the repository in a directory."""
         self.objects = objects
+        self._read_id = read_id
 
-    async def size(self, repository: Path, oid: str) -> int | None:
-        """Returns the size of an object in bytes; None if the repository does not have it."""
-        if OID.fullmatch(oid) and _get_marker_path(repository, oid).exists():
-            with contextlib.suppress(content_store.ObjectNotFoundError):
-                return await self.objects.size(oid)
-        return None
+    def get_owner(self, repository: Path) -> content_store.Owner:
+        """Returns the repository as an owner in the object store."""
+        return content_store.Owner(OWNER_KIND, self._read_id(repository))
+
+    async def size(self, repository: Path, oid: str, *, verify: bool = False) -> int | None:
+        """Returns the size of an object in bytes; None if the repository does not have it.
+
+        With `verify`, reads the whole object, and a damaged one counts as missing.
+        """
+        owner = self.get_owner(repository)
+        if verify and not await self.objects.is_intact(owner, oid):
+            return None
+        try:
+            return await self.objects.size(owner, oid)
+        except content_store.ObjectNotFoundError:
+            return None
 
     async def put(self, repository: Path, oid: str, size_bytes: int, chunks: AsyncIterable[bytes]) -> None:
         """Adds an object to a repository, durably. Raises LfsObjectError and stores nothing if id or size are wrong."""
-        await self.objects.put(_verify_chunks(oid, size_bytes, chunks))
-        await asyncio.to_thread(_create_marker, _get_marker_path(repository, oid))
-
-
-def _get_marker_path(repository: Path, oid: str) -> Path:
-    return repository / "sixfold" / "lfs" / oid
-
-
-def _create_marker(marker: Path) -> None:
-    for directory in (marker.parent.parent, marker.parent):
-        directory.mkdir(mode=0o700, exist_ok=True)
-    marker.touch()
-    for directory in (marker.parent, marker.parent.parent):
-        platform.sync_path(directory)
+        await self.objects.put(self.get_owner(repository), _verify_chunks(oid, size_bytes, chunks))
 
 
 async def _verify_chunks(oid: str, size_bytes: int, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:

@@ -69,7 +69,9 @@ class GitRepositories:
     def __init__(self, data_dir: Path, settings: GitSettings | None = None) -> None:
         self.directory = data_dir.absolute() / "git"
         self.settings = settings or GitSettings()
-        self.lfs = LfsStore(content_store.DirectoryObjects(data_dir / "artifacts"))
+        self.lfs = LfsStore(
+            content_store.DirectoryObjects(data_dir / content_store.DIRECTORY), lambda path: self.get_id(path.stem)
+        )
 
     def path(self, name: str) -> Path:
         """Returns the directory of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""
@@ -195,6 +197,9 @@ class GitRepositories:
     async def delete(self, name: str) -> None:
         """Waits for running pushes, then deletes a repository atomically. Raises RepositoryBusyError."""
         async with self.lock_for_writing(name, exclusive=True) as path:
+            # First, so that no crash leaves its LFS objects forever. They stay for as long as the repository exists.
+            with contextlib.suppress(errors.SixfoldError):  # a repository with a damaged id can be deleted too
+                await asyncio.to_thread(self.lfs.objects.mark_deleted, self.lfs.get_owner(path))
             await asyncio.to_thread(path.rename, self.directory / f".deleted-{secrets.token_hex(8)}")
             await asyncio.to_thread(platform.sync_path, self.directory)
         await asyncio.to_thread(self.remove_deleted)

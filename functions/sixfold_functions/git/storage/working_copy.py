@@ -154,7 +154,7 @@ class Checkout:
             self._bytes_left -= size_bytes
             if self._bytes_left < 0:
                 raise _too_large_error(f"the working copy of '{name}' with its LFS files")
-            await self._store.objects.save(oid, file)
+            await self._store.objects.save(self._store.get_owner(source), oid, file)
             await asyncio.to_thread(file.chmod, mode)
             filled_paths.append(path + b"\0")
         if filled_paths:  # otherwise git without git-lfs shows these files as changed

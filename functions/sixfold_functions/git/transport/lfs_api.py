@@ -114,6 +114,8 @@ class LfsApi:
         self, path: Path, operation: str, pointer: Pointer, base: str, header: dict[str, str]
     ) -> dict[str, Any]:
         size_bytes, bytes_max = await self._store.size(path, pointer.oid), self._settings.lfs_object_bytes_max
+        if operation == "upload" or size_bytes != pointer.size:  # a client must be able to replace a damaged object
+            size_bytes = await self._store.size(path, pointer.oid, verify=True)
         transfer = {"href": f"{base}/{pointer.oid}", "header": header}
         if size_bytes not in (None, pointer.size):
             return _object_error(422, f"the object has {size_bytes} bytes, not {pointer.size}; check its pointer file")
@@ -138,11 +140,13 @@ class LfsApi:
 
     async def _download(self, request: Request) -> Response:
         oid = request.path_params["oid"]
-        size_bytes = await self._store.size(await self._admit(request, writes=False), oid)
+        path = await self._admit(request, writes=False)
+        size_bytes = await self._store.size(path, oid)
         if size_bytes is None:
             raise RequestError(404, _MISSING_MESSAGE)
         headers = {"Content-Length": str(size_bytes), "X-Content-Type-Options": "nosniff"}
-        return StreamingResponse(self._store.objects.open(oid), media_type="application/octet-stream", headers=headers)
+        chunks = self._store.objects.open(self._store.get_owner(path), oid)
+        return StreamingResponse(chunks, media_type="application/octet-stream", headers=headers)
 
     async def _upload(self, request: Request) -> Response:
         await self._admit(request, writes=True)

@@ -23,6 +23,7 @@ from starlette.responses import FileResponse, Response
 
 from sixfold import errors
 from sixfold.files import private_files
+from sixfold.files.content_store import Owner
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -106,8 +107,8 @@ class _ArtifactStore:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._archives: dict[Artifact, str] = {}
-        """Cache of the digests of inputs that were converted to zip. One download makes many requests."""
+        self._archives: dict[tuple[str, Artifact], Artifact] = {}
+        """Cache of inputs as zip, by execution id and input. One download makes many requests."""
 
     async def find_signer(self, access_key: str, session_token: str | None) -> tuple[str, Principal] | None:
         """Returns the secret key and the principal for a pipeline job's access key; None if the credentials are wrong.
@@ -141,33 +142,40 @@ class _ArtifactStore:
         if request.path_params["run"] != run.id or name not in allowed:
             raise AwsError("AccessDenied", "A job can only read its inputs and write its outputs", status=403)
         if is_read:
-            return await self._get(name, run.inputs.get(name))
+            return await self._get(execution, name, run.inputs.get(name))
         query_names = set(request.query_params) - {"x-id"}
         if "x-amz-copy-source" in request.headers or (request.method, query_names) not in _WRITES:
             raise AwsError("NotImplemented", "Expected PutObject or a multipart upload", status=501)
         target = _get_uploads_directory(self._process) / build_artifact_key(run, name)
         private_files.make_directory(target.parent)
+        owner = artifacts.build_owner(execution.id)
         if query_names:
-            return await self._handle_multipart(request, target)
+            return await self._handle_multipart(request, owner, target)
         body = await request.body()
-        await self._store_digest(target, await self._process.objects.put(body))
+        await self._store_digest(target, await self._process.objects.put(owner, body))
         return Response(headers={"ETag": _compute_etag(body)})
 
-    async def _get(self, name: str, artifact: Artifact | None) -> Response:
+    async def _get(self, execution: Execution, name: str, artifact: Artifact | None) -> Response:
         if artifact is None or not (artifact.digest or artifact.repository):
             raise AwsError("NoSuchKey", f"The action that declares {name} did not upload it", status=404)
         artifact = with_current_name(self._process, artifact)
-        if artifact not in self._archives:
-            try:
-                digest = (await artifacts.as_archive(self._process, artifact, "zip")).digest
-            except errors.SixfoldError as error:
-                raise AwsError("NoSuchKey", f"The artifact {name} cannot be read: {error}", status=404) from error
-            self._archives = {**dict(list(self._archives.items())[-100:]), artifact: digest}
-        digest = self._archives[artifact]
+        key = (execution.id, artifact)
+        try:
+            archive = self._archives.get(key) or await artifacts.as_archive(
+                self._process, artifact, "zip", execution.id
+            )
+            await self._process.objects.size(
+                artifacts.build_owner(archive.execution), archive.digest
+            )  # checks the owner
+        except errors.SixfoldError as error:
+            self._archives.pop(key, None)
+            raise AwsError("NoSuchKey", f"The artifact {name} cannot be read: {error}", status=404) from error
+        self._archives = {**dict(list(self._archives.items())[-100:]), key: archive}
+        digest = archive.digest
         headers = {"ETag": f'"{digest}-1"'}  # without a hyphen, clients would verify the ETag as an MD5
         return FileResponse(self._process.objects.directory / digest, media_type="application/zip", headers=headers)
 
-    async def _handle_multipart(self, request: Request, target: Path) -> Response:
+    async def _handle_multipart(self, request: Request, owner: Owner, target: Path) -> Response:
         """Handles a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
         query, key = request.query_params, f"{target.parent.name}/{target.name}"
         uploads = target.with_name(f"{target.name}.parts")
@@ -188,7 +196,7 @@ class _ArtifactStore:
             parts = [directory / str(part_number) for part_number in numbers]
             if not parts or numbers != sorted(set(numbers)) or not all(path.exists() for path in parts):
                 raise AwsError("InvalidPart", "Expected the numbers of uploaded parts in ascending order")
-            digest = await self._process.objects.put(_read_parts(parts))
+            digest = await self._process.objects.put(owner, _read_parts(parts))
             await self._store_digest(target, digest)
             response = _build_xml_response(
                 "CompleteMultipartUploadResult", Bucket=BUCKET, Key=key, ETag=f'"{digest}-{len(parts)}"'

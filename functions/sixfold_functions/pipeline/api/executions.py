@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import ActionReported, PipelineSignalled, PipelineTriggered
-from sixfold_functions.aws.operation import Access, Operation, Result
+from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client, model, triggers
@@ -193,6 +193,17 @@ async def _set_transition(request: CodePipelineRequest) -> Result:
     signal = "enable" if request.call.operation == "EnableStageTransition" else "disable"
     await _send_signal(request, signal, option=request.parameters["transitionType"])
     return {}
+
+
+@local_operation("PutPipelineRetention", Access.WRITE)
+async def put_retention(request: CodePipelineRequest, *, name: str, executions: int) -> None:
+    """Sets how many executions a pipeline keeps. It is not in `pipeline.yaml`, or a push to any branch could delete them."""
+    pipeline_id = request.catalog.get_id(name)
+    if not pipeline_id:
+        raise AwsError("PipelineNotFoundException", f"there is no pipeline {name!r}; see `sixfold pipeline list`")
+    await request.send(
+        PipelineSignalled(pipeline=pipeline_id, signal="retain", actor=request.actor, option=str(executions))
+    )
 
 
 OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {

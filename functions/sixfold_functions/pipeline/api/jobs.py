@@ -209,6 +209,7 @@ async def _succeed(request: CodePipelineRequest) -> Result:
         artifact.name: Artifact(
             format="zip",
             digest=artifact_store.read_uploaded_digest(request.process, run, artifact.name),
+            execution=execution.id,
             revision=revision.get("revision", ""),
             summary=revision.get("revisionSummary", ""),
         )

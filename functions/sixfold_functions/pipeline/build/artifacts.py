@@ -20,6 +20,7 @@ from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.policy.wildcards import matches_path
 
+OWNER_KIND = "execution"
 BYTES_MAX = 1 << 30
 """Maximum size of an artifact before compression; the same as CodePipeline's limit for Git sources."""
 FILES_MAX = archive.MEMBERS_MAX
@@ -40,6 +41,11 @@ class Selection:
     """May be a pattern."""
     exclude_paths: tuple[str, ...] = ()
     discard_paths: bool = False
+
+
+def build_owner(execution: str) -> content_store.Owner:
+    """Returns the execution with this id as an owner in the object store."""
+    return content_store.Owner(OWNER_KIND, execution)
 
 
 def select_files(work: Path, selection: Selection, check: Check) -> Iterator[tuple[str, Path]]:
@@ -117,12 +123,13 @@ async def unpack(
         return []
 
 
-async def as_archive(process: Process, artifact: Artifact, format: str) -> Artifact:  # noqa: A002 (the field's name)
+async def as_archive(process: Process, artifact: Artifact, archive_format: str, execution: str) -> Artifact:
     """Returns the artifact as a `tar.gz` or `zip` in the object store. Raises ArtifactError.
 
     The same artifact always gives the same digest. If it already has this format, it is returned as it is.
+    Otherwise the execution with the id `execution` owns the new archive.
     """
-    if artifact.format == format:
+    if artifact.format == archive_format:
         return artifact
     with _translate_errors():
         async with _open_scratch_directory(process) as scratch:
@@ -132,18 +139,19 @@ async def as_archive(process: Process, artifact: Artifact, format: str) -> Artif
                 await directories.run_in_thread(pack, scratch / "work", Selection(files=("**/*",)), source)
             else:
                 await _save(process, artifact, source)
-            if (artifact.format, format) == ("git", "tar.gz"):
+            if (artifact.format, archive_format) == ("git", "tar.gz"):
                 converted = source
             else:
-                convert = {"zip": archive.convert_to_zip, "tar.gz": archive.convert}[format]
+                convert = {"zip": archive.convert_to_zip, "tar.gz": archive.convert}[archive_format]
                 await directories.run_in_thread(convert, source, converted)
-            return replace(artifact, format=format, digest=await process.objects.put(converted))
+            digest = await process.objects.put(build_owner(execution), converted)
+            return replace(artifact, format=archive_format, digest=digest, execution=execution)
 
 
 async def _save(process: Process, artifact: Artifact, target: Path) -> None:
     if not artifact.digest:
         raise ArtifactError("an input artifact is missing: the job that declares it did not upload it")
-    await process.objects.save(artifact.digest, target)
+    await process.objects.save(build_owner(artifact.execution), artifact.digest, target)
 
 
 @contextlib.contextmanager

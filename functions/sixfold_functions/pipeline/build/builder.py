@@ -506,11 +506,12 @@ class Build:
             count = await _run_cancellable(functools.partial(artifacts.pack, self._files / "work", selection, target))
         except artifacts.ArtifactError as error:
             raise BuildError(f"artifact {name}: {error}") from error
-        digest = await self._process.objects.put(target)
+        execution = self._work.execution
+        digest = await self._process.objects.put(artifacts.build_owner(execution), target)
         summary = f"{count} file{'s' * (count != 1)}, {target.stat().st_size / 1024:.0f} KiB"
         self._log.write_line(f"artifact {name}: {summary}, sha256 {digest}")
         revision = self._work.origin.commit if self._work.origin else ""
-        return Artifact(format="tar.gz", digest=digest, revision=revision, summary=summary)
+        return Artifact(format="tar.gz", digest=digest, revision=revision, summary=summary, execution=execution)
 
 
 async def _run_cancellable(work: Callable[[artifacts.Check], T]) -> T:

@@ -491,3 +491,28 @@ async def resume(process: Process, pipeline: Name, stage: StageName) -> Result:
     await call_api(process, "EnableStageTransition", pipelineName=pipeline, stageName=stage, transitionType="Inbound")
     text = f"Executions of {pipeline} can enter the stage {stage}."
     return Result({"pipeline": pipeline, "stage": stage, "paused": False}, text)
+
+
+@command(app)
+async def retention(
+    process: Process,
+    pipeline: Name,
+    executions: Annotated[
+        int | None, typer.Argument(min=1, max=model.RETENTION_MAX, help="How many executions to keep from now on.")
+    ] = None,
+) -> Result:
+    """Show or set how many executions a pipeline keeps. Older ones are deleted with their artifacts.
+
+    Example:  sixfold pipeline retention web 10
+    """
+    from sixfold_functions.aws import frame  # slow, and the commands that only read do not need it
+    from sixfold_functions.pipeline.api.executions import put_retention
+    from sixfold_functions.pipeline.api.service import CODEPIPELINE
+
+    if executions is not None:
+        await frame.call_local(process, CODEPIPELINE, put_retention, name=pipeline, executions=executions)
+    state = (await client.read_history(process)).pipeline(pipeline)
+    if not state.defined:
+        raise errors.UsageError(f"there is no pipeline {pipeline!r}; list them with `sixfold pipeline list`")
+    text = f"{pipeline} keeps its last {state.retention} executions, and older ones that are still in use."
+    return Result({"pipeline": pipeline, "executions": state.retention}, text)

@@ -227,6 +227,22 @@ def read_stored_records(directory: Path, topic: str) -> Generator[Record, None, 
                 yield from record_batch.decode_records(payload, row_id & OFFSET_MAX, TopicPartition(topic, index))
 
 
+def measure(directory: Path) -> dict[str, int]:
+    """Returns the bytes of each topic's records, and of each table's rows by `<group>/<table>`. Raises BusError."""
+    sizes: dict[str, int] = {}
+    with _open_read_only(directory / FILE_NAME) as connection:
+        partitions = connection.execute("SELECT p.id, t.name FROM partitions p JOIN topics t ON p.topic = t.id")
+        for partition, topic in list(partitions):
+            query = "SELECT coalesce(sum(bytes), 0) FROM batches WHERE position BETWEEN ? AND ?"
+            sizes[topic] = sizes.get(topic, 0) + connection.execute(query, get_row_id_range(partition)).get
+        for table, size_bytes in connection.execute(
+            "SELECT g.name || '/' || s.name, sum(length(s.key) + length(s.value))"
+            " FROM state s JOIN groups g ON s.grp = g.id GROUP BY s.grp, s.name"
+        ):
+            sizes[table] = size_bytes
+    return sizes
+
+
 RETRY_SLACK_MS = 60_000
 """Tolerated jump of the machine's clock between the first sending of a request and its retry."""
 SHARED_BYTES_MIN = 2000

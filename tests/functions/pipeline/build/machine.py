@@ -28,6 +28,7 @@ from sixfold_functions import sandbox
 from sixfold_functions.iam.capability import capability as iam
 from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import build_user, directories, logs
+from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
 
 ROLE = "arn:aws:iam::000000000000:role/builder"
@@ -106,7 +107,9 @@ class Machine(Checkout):
         return b"".join([chunk async for chunk in logs.follow(self.harness.process, run)]).decode()
 
     async def list_members(self, artifact: Artifact) -> list[str]:
-        with tarfile.open(fileobj=BytesIO(await self.harness.process.objects.get(artifact.digest))) as archive:
+        with tarfile.open(
+            fileobj=BytesIO(await self.harness.process.objects.get(build_owner(artifact.execution), artifact.digest))
+        ) as archive:
             return archive.getnames()
 
     async def wait_until_running(self, work: Work) -> Path:

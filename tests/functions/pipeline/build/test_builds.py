@@ -22,6 +22,7 @@ from sixfold_events.types.pipeline import Artifact, PipelineProgressed
 from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline.build import artifacts, cache, directories, logs, processes, runner
+from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import EnvironmentVariable, Files, Work
 
 JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase name="later"><skipped/></testcase>
@@ -70,7 +71,10 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     reports = [(await machine.build("mkdir dist; echo 1 >dist/a; chmod +x dist/a", outputs=("app",)))[0] for _ in "12"]
     app = reports[0].artifacts["app"]
     assert reports[1].artifacts == {"app": app}
-    assert hashlib.sha256(await machine.harness.process.objects.get(app.digest)).hexdigest() == app.digest
+    assert (
+        hashlib.sha256(await machine.harness.process.objects.get(build_owner(app.execution), app.digest)).hexdigest()
+        == app.digest
+    )
     source = Artifact(format="git", repository="web", revision=machine.commit)
     process = machine.harness.process
     zipped, source_zip = (

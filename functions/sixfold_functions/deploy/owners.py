@@ -1,0 +1,28 @@
+"""The owners of revisions in the object store.
+
+An application owns what was deployed to it. A requester hands a new artifact over by storing it for the deployment's
+id. The application becomes an owner when that deployment is prepared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from sixfold.files.content_store import ObjectNotFoundError, Owner
+from sixfold.process import Process
+from sixfold_events.types.deploy import DeploymentSpec
+
+APPLICATION, DEPLOYMENT = "application", "deployment"
+BUCKET = "sixfold"
+"""The name of the system's object store in an S3 location. The key is an artifact's digest."""
+
+
+def build_deployment_owner(deployment_id: str) -> Owner:
+    """Returns the owner for which a requester stores an artifact, before it publishes `DeploymentRequested`."""
+    return Owner(DEPLOYMENT, deployment_id)
+
+
+async def take_over(process: Process, spec: DeploymentSpec, application: Owner) -> None:
+    """Makes the application an owner of the artifact that was stored for this deployment, if there is one."""
+    with contextlib.suppress(ObjectNotFoundError):
+        await process.objects.share(build_deployment_owner(spec.deployment_id), spec.artifact, application)

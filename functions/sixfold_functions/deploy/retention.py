@@ -1,0 +1,90 @@
+"""Finds the revisions and the statuses of deployments that are no longer needed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from sixfold.files.content_store import Claim, Owner
+from sixfold.garbage_collection import Collection, Garbage
+from sixfold_events import Tombstone
+from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_functions.deploy import catalog, client, model, owners
+
+REVISIONS_MAX = 10
+"""Number of a group's newest deployments whose artifacts are kept."""
+HISTORY_MAX = 20_000
+"""Number of deployments whose status is kept. An older one stays for as long as it keeps an artifact."""
+
+
+async def find_garbage(collection: Collection) -> Garbage:
+    """Returns the claims that no retained deployment or registered revision needs, and the oldest statuses."""
+    process = collection.process
+    handed_over, deployed = collection.get_claims(owners.DEPLOYMENT), collection.get_claims(owners.APPLICATION)
+    history = await client.read_history(process)
+    if not deployed and len(history.deployments) <= HISTORY_MAX:
+        return Garbage(claims=list(_select_ended(handed_over, history, collection)))
+    deploy_catalog = await process.read_complete_view(catalog.STORE.topic.name, catalog.Catalog)
+    history = await process.read_complete_view(DeploymentChanged.__event__.topic, client.History)
+    retained = {group_id: _select_retained(history.list_newest_first(group_id)) for group_id in deploy_catalog.groups}
+    references = set(_iter_references(deploy_catalog, retained))
+    # A group may be deleted while its rollback runs. Then its application is not known.
+    in_use = {
+        deployment.artifact
+        for deployment in history.deployments.values()
+        if deployment.status not in model.ENDED and deployment.group_id not in retained
+    }
+    ended = set(_select_ended(handed_over, history, collection))
+    in_use.update(claim.digest for claim in handed_over if claim not in ended)  # its status may not be published yet
+    claims = [
+        claim
+        for claim in deployed
+        if claim.digest not in in_use and references.isdisjoint([(claim.owner, claim.digest), (claim.owner, None)])
+    ]
+    retained_ids = {deployment.deployment_id for deployments in retained.values() for deployment in deployments}
+    tombstones = [
+        Tombstone(DeploymentChanged, deployment.deployment_id)
+        for deployment in history.list_newest_first()[HISTORY_MAX:]
+        if deployment.status in model.ENDED and deployment.deployment_id not in retained_ids
+    ]
+    return Garbage(claims=[*claims, *ended], tombstones=tombstones)
+
+
+def _select_retained(newest_first: Sequence[DeploymentChanged]) -> list[DeploymentChanged]:
+    """Returns the deployments of a group that keep their artifacts.
+
+    These are the newest ones, those that have not ended, and the last good one, which rollbacks and new instances get.
+    """
+    good = [
+        deployment
+        for deployment in newest_first
+        if deployment.status == model.SUCCEEDED and not model.is_repair(deployment)
+    ]
+    active = [deployment for deployment in newest_first if deployment.status not in model.ENDED]
+    return [*newest_first[:REVISIONS_MAX], *active, *good[:1]]
+
+
+def _iter_references(
+    deploy_catalog: catalog.Catalog, retained: dict[str, list[DeploymentChanged]]
+) -> Iterator[tuple[Owner, str | None]]:
+    """Yields each application with the digests that it needs. None stands for all of its objects."""
+    for group_id, deployments in retained.items():
+        owner = Owner(owners.APPLICATION, deploy_catalog.groups[group_id].application_id)
+        for deployment in deployments:
+            yield owner, deployment.artifact
+            if deployment.status in (model.QUEUED, model.CREATED) and not deployment.artifact:
+                yield owner, None  # it may have fetched its revision, and not published the digest yet
+    for key, revision in deploy_catalog.revisions.items():
+        s3_location = revision.location.get("s3Location", {})
+        if s3_location.get("bucket") == owners.BUCKET:
+            yield Owner(owners.APPLICATION, key.partition("/")[0]), s3_location.get("key", "")
+
+
+def _select_ended(claims: Sequence[Claim], history: client.History, collection: Collection) -> Iterator[Claim]:
+    """Yields the claims of deployments that have ended, or were never requested."""
+    if not claims:
+        return
+    statuses = {owners.build_deployment_owner(key): state.status for key, state in history.deployments.items()}
+    for claim in claims:
+        status = statuses.get(claim.owner)
+        if status in model.ENDED or (status is None and collection.is_abandoned(claim)):
+            yield claim
