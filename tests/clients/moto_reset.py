@@ -19,6 +19,7 @@ from sixfold.gateway import Gateway, Route
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_functions.iam.directory import Directory, read_directory
+from sixfold_functions.kms import authorization
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.client import KeyRequestClient
 from sixfold_functions.kms.engine import open_engine
@@ -57,6 +58,7 @@ async def _delete_keys(process: Process) -> None:
 
 
 def _delete_all_keys(call: Call) -> Outcome:
+    authorization.authorize_without_key(call, "arn:aws:kms:*:*:key/*")
     service = call.service
     keys = service.key_store.iter_keys()
     return Outcome(changes=[lifecycle.build_tombstone(key, service.now_ms, service.domain.epoch) for key in keys])

@@ -170,6 +170,7 @@ def authorize_without_key(call: Call, resource: str = "*", extra_context: Contex
             f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {resource} "
             f"{verdict.format_rejection(action)}",
         )
+    permissions.report_allowed(action, resource)
 
 
 def _find_denial(call: Call, lookup: KeyLookup, action: str, context: Context) -> Verdict | None:

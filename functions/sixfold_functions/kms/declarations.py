@@ -8,7 +8,7 @@ from sixfold.gateway import permissions
 
 _KEY = "arn:aws:kms:*:key/*"
 _WITHOUT_KEY = (
-    *("CreateKey", "GenerateRandom", "ListKeys", "ListRetirableGrants", "DescribeCustomKeyStores"),
+    *("GenerateRandom", "ListKeys", "ListRetirableGrants", "DescribeCustomKeyStores"),
     *(f"{verb}CustomKeyStore" for verb in ("Connect", "Create", "Delete", "Disconnect", "Update")),
 )
 _SPECIAL: dict[str, permissions.Declaration] = {

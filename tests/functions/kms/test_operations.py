@@ -96,7 +96,7 @@ class Kms:
 
     def __call__(self, operation: str, principal: Caller | None = None, **parameters: Any) -> Mapping[str, Any]:
         """The result; what changed is in the ring."""
-        outcome = table.OPERATIONS[operation].run(self.call(principal or caller(), operation, parameters))
+        outcome = table.run(self.call(principal or caller(), operation, parameters))
         assert bool(outcome.changes) <= table.OPERATIONS[operation].changes, "it said that it changes nothing"
         for change in multi_region.propagate(self.store, outcome.changes):
             self.store.apply(change)
