@@ -11,7 +11,8 @@ decides how long each turn of the loop takes, and in which turn data arrives on 
 
 Everything runs in one thread. A `Harness` serves the embedded log in this loop, does not sync it to disk, and takes its
 event ids from the seed. `asyncio.to_thread` calls its function immediately. The loop does not wait for other threads or
-processes, so it cannot be used with Kafka or with sync handlers.
+processes, so it cannot be used with Kafka or with sync handlers. A test that runs programs such as git passes
+`is_busy` to `run`. It cannot be replayed then.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ TURN_S = (10e-6, 100e-6)
 """Range of the virtual time that one turn of the loop takes."""
 DELAY_SHARE = 0.25
 """Probability that a ready socket is served in a later turn."""
+BUSY_SLOWDOWN = 4.0
+"""Real seconds for each virtual second while another thread or process works, so that a slow machine causes no timeout."""
+BUSY_POLL_S = 0.005
+"""Real time after which the loop checks again whether another thread or process works."""
 
 
 class DeadlockError(errors.SixfoldError, AssertionError):
@@ -47,8 +52,9 @@ class DeadlockError(errors.SixfoldError, AssertionError):
 class _VirtualTimeSelector(selectors.DefaultSelector):
     """Polls the sockets, and advances the virtual time instead of waiting."""
 
-    def __init__(self, rng: random.Random, turns_max: int) -> None:
+    def __init__(self, rng: random.Random, turns_max: int, is_busy: Callable[[], bool]) -> None:
         super().__init__()
+        self._is_busy = is_busy
         self.time_s = 0.0
         self._rng = rng
         self._turns_max = turns_max
@@ -62,9 +68,15 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
                 f"{self.time_s:,.0f} virtual seconds; look for a wait that nothing ends, or raise turns_max"
             )
         self.time_s += self._rng.uniform(*TURN_S)
+        is_busy = self._is_busy()  # before the poll, which then sees all output of a process that has ended
         ready = super().select(0)
         if ready:
             return [event for event in ready if self._rng.random() >= DELAY_SHARE]
+        if is_busy:
+            wait_s = BUSY_POLL_S if timeout is None else min(BUSY_POLL_S, timeout * BUSY_SLOWDOWN)
+            if not super().select(wait_s):
+                self.time_s += wait_s / BUSY_SLOWDOWN
+            return []
         if timeout is None:
             raise DeadlockError(
                 "expected a task that can run or a timer, found neither; look for a wait that nothing ends, or for a "
@@ -77,9 +89,9 @@ class _VirtualTimeSelector(selectors.DefaultSelector):
 class SimulatedLoop(asyncio.SelectorEventLoop):
     """An event loop whose time is virtual and starts at 0."""
 
-    def __init__(self, seed: int, turns_max: int) -> None:
+    def __init__(self, seed: int, turns_max: int, is_busy: Callable[[], bool]) -> None:
         rng = random.Random(f"{seed}/loop")  # noqa: S311 (it must be repeatable)
-        self._virtual_time = _VirtualTimeSelector(rng, turns_max)
+        self._virtual_time = _VirtualTimeSelector(rng, turns_max, is_busy)
         self._ids = random.Random(f"{seed}/ids")  # noqa: S311
         self.callback_errors: list[Exception] = []
         """Exceptions of callbacks, which other event loops only log."""
@@ -153,13 +165,21 @@ def open_bus(data_dir: Path, clock: clocks.Clock) -> Bus:
     return EmbeddedBus(data_dir / "bus", clock=clock, settings=settings)
 
 
-def run(coroutine: Coroutine[Any, Any, T], *, seed: int = 0, turns_max: int = 1_000_000) -> T:
+def run(
+    coroutine: Coroutine[Any, Any, T],
+    *,
+    seed: int = 0,
+    turns_max: int = 1_000_000,
+    is_busy: Callable[[], bool] = lambda: False,
+) -> T:
     """Runs `coroutine` on virtual time, and returns its result.
 
     Raises DeadlockError if it can never finish, or needs `turns_max` turns of the loop. The default takes about a minute.
     Also raises the first exception of a callback.
+
+    `is_busy` returns whether another thread or process works for the test. Meanwhile, the time does not jump.
     """
-    loop = SimulatedLoop(seed, turns_max)
+    loop = SimulatedLoop(seed, turns_max, is_busy)
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         result = runner.run(coroutine)
     if loop.callback_errors:
