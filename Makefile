@@ -17,6 +17,8 @@ ONLY ?=
 COMPARE ?=
 SEED ?= 1
 FAULTS_S ?= 0
+SCENARIOS ?=
+MATCH ?=
 REPORTS ?= .pytest_cache
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -29,7 +31,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard screenshots size compare simulate simulate-worker fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core lint types imports bench bench-runtime bench-runtime-soak bench-soak bench-event-time bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard screenshots size compare simulate simulate-worker retries fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -130,6 +132,9 @@ simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=5
 
 simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker or event_time SEEDS=500 FIRST=0 BUS=embedded or kafka)
 	$(BIN)/python -m tests.models --model $(MODEL) --seeds $(SEEDS) --first $(FIRST) --bus $(BUS)
+
+retries: $(TEST_STAMP) ## Fail each bus, file and HTTP call of seven scenarios once (4 minutes; SCENARIOS="push merge" MATCH=TEXT)
+	$(BIN)/python -m tests.retries $(SCENARIOS) $(if $(MATCH),--log --match '$(MATCH)')
 
 fuzz: $(STAMP) ## Fuzz the parsers of untrusted input (MINUTES=10 of all together, TARGETS="policy jwt")
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'

@@ -177,7 +177,8 @@ class Verifier:
             }.get(access_key)
         try:
             secret = read_token(self._directory / BOOTSTRAP)
-        except CredentialError:
+        except CredentialError as error:
+            errors.raise_if_transient(error)
             return None
         principal = self.find_principal(secret)
         return None if principal is None else (secret, principal)
@@ -185,7 +186,8 @@ class Verifier:
     def _refresh(self) -> None:
         try:
             changed_ns = self._directory.stat().st_mtime_ns
-        except OSError:
+        except OSError as error:
+            errors.raise_if_transient(error)
             self._records, self._mtime_ns = [], -1
             return
         if changed_ns == self._mtime_ns and self._is_mtime_stable:

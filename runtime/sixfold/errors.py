@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable
 
 _DELAY_MAX_S = 366 * 86400
+_TRANSIENT_ERRNOS = frozenset(
+    {errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.ESTALE}
+)
 
 
 class SixfoldError(Exception):
@@ -50,6 +54,19 @@ def get_message(error: BaseException) -> str:
         return str(error)
     except Exception as failure:
         return f"no message: {type(failure).__name__} in {type(error).__name__}.__str__"
+
+
+def raise_if_transient(error: BaseException) -> None:
+    """Raises the OSError that is or caused `error`, if it is a failure of the machine that may pass.
+
+    Examples are an I/O error, a full disk, and a lack of memory or file descriptors. Call this before an error becomes
+    a lasting result, such as "the credential is unknown" or "the build has failed". The caller is then retried.
+    """
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS:
+            raise cause from None
+        cause = cause.__cause__
 
 
 class UnknownNameError(UsageError):

@@ -29,6 +29,8 @@ def run_scenario(scenario: Scenario, directory: Path, *, match: str, every: int)
         if problem := sweep.check(fault):
             problem_count += 1
             write_line(f"{scenario.name}: {fault}\n{textwrap.indent(problem, '    ')}")
+    for call in sweep.unstable_calls:
+        write_line(f"{scenario.name}: not tested, because only one of two runs made it: {call}")
     kinds = collections.Counter(call.site.kind for call in sweep.calls)
     counts = ", ".join(f"{count} {kind}" for kind, count in sorted(kinds.items()))
     write_line(

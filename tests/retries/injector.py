@@ -33,6 +33,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import sixfold
 import sixfold_functions
+from sixfold.bus import changes
 from sixfold.bus.base import Bus, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
 from sixfold.files import object_store
 
@@ -70,15 +71,18 @@ class Call(NamedTuple):
     has_effect: bool
     """False if a failure after the call is the same as one before it."""
 
+    def __str__(self) -> str:
+        site = self.site
+        callers = " < ".join(site.stack[:6])
+        return f"{site.kind} {site.operation} {site.target} #{self.number} in {callers}"
+
 
 class Fault(NamedTuple):
     call: Call
     moment: Moment
 
     def __str__(self) -> str:
-        site = self.call.site
-        callers = " < ".join(site.stack[:6])
-        return f"{self.moment} {site.kind} {site.operation} {site.target} #{self.call.number} in {callers}"
+        return f"{self.moment} {self.call}"
 
 
 class Injector:
@@ -140,6 +144,9 @@ class Injector:
 
     def wrap_bus(self, bus: Bus) -> Bus:
         return cast("Bus", _FaultyBus(bus, self))
+
+    def wrap_importer(self, importer: changes.Importer) -> changes.Importer:
+        return cast("changes.Importer", _FaultyImporter(importer, self))
 
     def wrap_app(self, app: ASGIApp) -> ASGIApp:
         """Returns `app` behind a proxy that can lose a request or a response. The client then gets the status 502."""
@@ -332,6 +339,21 @@ class _Proxy:
             raise BusUnavailableError(MESSAGE)
 
         return run()
+
+
+class _FaultyImporter(_Proxy):
+    def apply(self, page: changes.Page) -> None:
+        self._write("apply", page)
+
+    def finish(self, progress: Callable[[str], None]) -> None:
+        self._write("finish", progress)
+
+    def _write(self, operation: str, argument: object) -> None:
+        moment = self._injector.register(Site("bus", operation, "", _read_stack()), has_effect=True)
+        if moment != "before":
+            getattr(self._wrapped, operation)(argument)
+        if moment:
+            raise BusUnavailableError(MESSAGE)
 
 
 class _FaultyBus(_Proxy):

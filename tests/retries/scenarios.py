@@ -8,6 +8,7 @@ import functools
 import hashlib
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ from tests.retries.sweep import Scenario, State
 from tests.retries.system import ATTEMPTS_MAX, RETRY_DELAY_S, RUN_AT_S, RejectedError, System, run_system
 
 from sixfold import errors
+from sixfold.bus import changes, open_importer
 from sixfold.files import private_files
 from sixfold.testing import simulation
 from sixfold_events.type_registry import TypeRegistry
@@ -106,14 +108,14 @@ async def read_git_state(system: System) -> State:
     log = await system.git(f"--git-dir={repository}", "log", "--branches", "--format=%H %T %P %D")
     names = {line.split()[0]: line.split()[1] for line in log.splitlines()}
     pushes = await system.read_events(GitPushed)
-    changes = await system.read_events(PullRequestChanged)
+    pull_changes = await system.read_events(PullRequestChanged)
     pull = (await system.call("codecommit", "GetPullRequest", pullRequestId="1"))["pullRequest"]
     events = await system.call("codecommit", "DescribePullRequestEvents", pullRequestId="1")
     return {
         "commits": sorted(line.partition(" ")[2] for line in log.splitlines()),
         "pushes": sorted((push.ref, push.old, names.get(push.new, push.new), push.pusher) for push in pushes),
         "pull request": (pull["pullRequestStatus"], pull["pullRequestTargets"][0]["mergeMetadata"].get("mergeOption")),
-        "pull request's changes": [(change.change, change.source_commit, change.actor) for change in changes],
+        "pull request's changes": [(change.change, change.source_commit, change.actor) for change in pull_changes],
         "pull request's events": [event["pullRequestEventType"] for event in events["pullRequestEvents"]],
         "dead letters": await system.count_dead_letters(),
     }
@@ -340,12 +342,17 @@ async def restore_backup(directory: Path, injector: Injector) -> State:
         backup = restore.open_backup((directory / "store").as_uri(), lambda _: UnsealSecret(passphrase=PASSPHRASE))
         await restore.restore(backup, None, target, registry=TypeRegistry([]), clock=clock)
 
-    async with injector.armed():
-        try:
-            await run_command()
-        except errors.SixfoldError:
-            await asyncio.sleep(RETRY_DELAY_S)
-            await run_command()
+    def open_faulty_importer(*arguments: Any, **options: Any) -> changes.Importer:
+        return injector.wrap_importer(open_importer(*arguments, **options))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sixfold.bus.open_importer", open_faulty_importer)
+        async with injector.armed():
+            try:
+                await run_command()
+            except errors.SixfoldError:
+                await asyncio.sleep(RETRY_DELAY_S)
+                await run_command()
     files = {
         str(path.relative_to(target)): (path.stat().st_mode, path.is_file() and path.read_bytes())
         for path in target.rglob("*")

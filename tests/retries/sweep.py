@@ -16,7 +16,7 @@ from sixfold.testing import simulation
 
 State = Mapping[str, object]
 
-SEEDS = (0, 1, 2)
+SEEDS = range(6)
 """If a run does not reach its call, it is repeated with the next seed."""
 TURNS_MAX = 200_000
 

@@ -168,7 +168,10 @@ class System:
 async def run_system(
     directory: Path, injector: Injector, capabilities: tuple[Capability, ...]
 ) -> AsyncIterator[System]:
-    """Runs a system on `directory/data`. The gateway and the functions each have a `Process`, as in production."""
+    """Runs a system on `directory/data`.
+
+    The gateway and each function have their own `Process`. Otherwise timing would decide which of them opens a view.
+    """
     data_dir, catalog = directory / "data", Catalog(capabilities)
     is_new = not (data_dir / "bus").exists()
     clock = simulation.VirtualClock(PREPARED_AT_S if is_new else RUN_AT_S)
@@ -178,13 +181,17 @@ async def run_system(
         create_process = functools.partial(Process, data_dir=data_dir, registry=catalog.registry, clock=clock)
         test = create_process(name="test", bus=bus)
         gateway = create_process(name="gateway", bus=injector.wrap_bus(bus))
-        workers = create_process(name="functions", bus=injector.wrap_bus(bus), topology=Topology(functions))
-        for process in (test, gateway, workers):
+        topology = Topology(functions)
+        workers = [
+            create_process(name=function.name, bus=injector.wrap_bus(bus), topology=topology, stopping=gateway.stopping)
+            for function in functions
+        ]
+        for process in (test, gateway, *workers):
             stack.push_async_callback(process.resources.close)
         if is_new:
             await bus.create_topics(catalog.topics)
             await runner.create_topics(bus, functions, catalog.topics)
-        schemas = await workers.resources.get(open_schemas)
+        schemas = await test.resources.get(open_schemas)
         await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
 
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
@@ -193,9 +200,9 @@ async def run_system(
         server = _Server(uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, ws="none"))
         server.stopping = gateway.stopping
         tasks = [asyncio.create_task(server.serve([listener]))]
-        for function in functions:
-            function_runner = runner.FunctionRunner(function, workers, rng=random.Random(0), bus_clock=clock)
-            tasks.append(asyncio.create_task(function_runner.run(workers.stopping)))
+        for function, process in zip(functions, workers, strict=True):
+            function_runner = runner.FunctionRunner(function, process, rng=random.Random(0), bus_clock=clock)
+            tasks.append(asyncio.create_task(function_runner.run(process.stopping)))
         transport = httpx.ASGITransport(app, raise_app_exceptions=False)
         try:
             await asyncio.sleep(1.0)
@@ -203,5 +210,4 @@ async def run_system(
                 yield System(test, injector, http, url, [function.dead_letter_topic for function in functions])
         finally:
             gateway.stopping.set()
-            workers.stopping.set()
             await asyncio.gather(*tasks)

@@ -10,7 +10,7 @@ import msgspec
 from sixfold_events.event import Event
 
 
-class KeyRequested(Event, topic="kms.requests", key="partition_key"):
+class KeyRequested(Event, topic="kms.requests", key="partition_key", version=2):
     """A signed request for a KMS operation. Others who read the topic can neither change it nor get the plaintext."""
 
     request_id: str
@@ -31,6 +31,8 @@ class KeyRequested(Event, topic="kms.requests", key="partition_key"):
     """Region of the key. Regions share only replicated keys."""
     parameters: bytes = b""
     """Parameters of the operation as JSON, as in AWS's API."""
+    idempotency_key: str = ""
+    """If the caller has recently made the same change with this key, it gets that result, and nothing changes."""
 
 
 class KeyReplied(Event, topic="kms.replies", key="request_id"):

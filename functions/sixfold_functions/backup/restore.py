@@ -214,7 +214,8 @@ def check_empty(data_dir: Path) -> None:
     """Raises UsageError unless `data_dir` is empty, or has only what an interrupted restore has left."""
     if (data_dir / system_file.RESTORING_FILE).exists() or not data_dir.exists():
         return
-    names = sorted(set(os.listdir(data_dir)) - {"lost+found"})
+    draft_prefix = f".{system_file.RESTORING_FILE}."  # the restore was interrupted while it wrote that file
+    names = sorted(name for name in os.listdir(data_dir) if name != "lost+found" and not name.startswith(draft_prefix))
     if names:
         raise errors.UsageError(
             f"a restore needs an empty data directory, found {names[0]} in {data_dir}; choose another --data-dir"
@@ -251,36 +252,52 @@ async def restore(
     Set `keeps_topics` if the system's Kafka cluster still exists. Then only the files are restored, in their newest
     state. Raises SixfoldError.
     """
-    check_empty(data_dir)
-    if keeps_topics:
-        plan = _plan_for_files(backup, at_ms)
-    else:
-        _check_bus(backup, bus_url)
-        plan = await asyncio.to_thread(plan_restore, backup, at_ms)
-    point = plan.point
-    try:
+    with _translate_errors(data_dir):
+        check_empty(data_dir)
+        if keeps_topics:
+            plan = _plan_for_files(backup, at_ms)
+        else:
+            _check_bus(backup, bus_url)
+            plan = await asyncio.to_thread(plan_restore, backup, at_ms)
+        point = plan.point
         await asyncio.to_thread(_write_all, backup, plan, data_dir, "" if keeps_topics else bus_url, clock, progress)
+        restored = []
+        if not keeps_topics:
+            async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock) as bus:
+                process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
+                restored = await volume_client.restore_volumes(
+                    process,
+                    volumes.build_volumes_url(backup.url),
+                    point.cut_ms,
+                    without=plan.later_volumes,
+                    progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
+                )
+        _remove_mark(data_dir / system_file.RESTORING_FILE)
+    at = clocks.format_ms(point.at_ms)
+    return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
+
+
+@contextlib.contextmanager
+def _translate_errors(data_dir: Path) -> Iterator[None]:
+    try:
+        yield
     except changes.NotEmptyError as error:
         raise BackupError(
             f"{error}. Use an empty cluster; or, if this one has survived the loss of the machine, --keep-topics"
         ) from error
     except OSError as error:
         raise BackupError(f"cannot restore into {data_dir}: {error}; fix that, then try again") from error
-    restored = []
-    if not keeps_topics:
-        async with buses.open_bus(bus_url, data_dir=data_dir, clock=clock) as bus:
-            process = Process(name="restore", data_dir=data_dir, registry=registry, bus=bus, clock=clock)
-            restored = await volume_client.restore_volumes(
-                process,
-                volumes.build_volumes_url(backup.url),
-                point.cut_ms,
-                without=plan.later_volumes,
-                progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
-            )
-    (data_dir / system_file.RESTORING_FILE).unlink()
-    platform.sync_path(data_dir)
-    at = clocks.format_ms(point.at_ms)
-    return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
+
+
+def _remove_mark(mark: Path) -> None:
+    """Marks a restore as complete. If that fails, the mark stays, because only then can the restore be repeated."""
+    journal = mark.read_bytes()
+    try:
+        mark.unlink()
+        platform.sync_path(mark.parent)
+    except OSError:
+        private_files.write_new(mark, journal)
+        raise
 
 
 def _check_bus(backup: Backup, bus_url: str) -> None:

@@ -155,6 +155,8 @@ class KeyService:
         parameters = aws_json.encode_parameters(call.operation, call.parameters)
         try:
             request = build_request(call.request_id, call.operation, _get_region(call), parameters)
+            if call.invocation_id:
+                request = msgspec.structs.replace(request, idempotency_key=call.derive_idempotency_key())
             reply = await self._send_request(request, _authenticate(call, engine), engine)
         except KmsError as rejection:
             raise AwsError(rejection.code, rejection.message) from rejection

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from typing import Any
+
+import msgspec
 
 from sixfold import Context
 from sixfold import clock as clocks
@@ -23,6 +26,13 @@ REQUEST_TTL_S = 2 * signed_requests.FRESH_MS / 1000 + 60
 """How long the id of a request is stored: while its signature can be valid, and one more minute."""
 
 
+class StoredResult(msgspec.Struct, frozen=True):
+    """The result of a change, for the retries of its request. It has nothing that the reply does not have."""
+
+    result: bytes
+    arn: str
+
+
 async def check_replay(request: KeyRequested, ctx: Context) -> None:
     """Stores the id of `request` to detect replays. Raises AwsError if the request was already handled."""
     handled, row_key = ctx.table(STATE, int), f"request/{request.request_id}"
@@ -34,12 +44,27 @@ async def check_replay(request: KeyRequested, ctx: Context) -> None:
 async def perform(
     request: KeyRequested, parameters: Mapping[str, Any], caller: Caller, engine: KeyEngine, ctx: Context
 ) -> Outcome:
-    """Performs the operation of `request`. A change also sees the changes that are not committed yet."""
+    """Performs the operation of `request`. A change also sees the changes that are not committed yet.
+
+    A retry of a change gets the result of the attempt that succeeded.
+    """
     if not signed_requests.is_mutating(request.operation):
         return await engine.perform(request, parameters, caller)
+    results, row_key = ctx.table(STATE, StoredResult), _build_result_key(request, caller)
+    if request.idempotency_key and (stored := await results.get(row_key)):
+        return Outcome(aws_json.parse_result(request.operation, stored.result), stored.arn)
     outcome = await engine.perform(request, parameters, caller, await uncommitted_changes.list_changes(ctx))
     uncommitted_changes.add(outcome.changes, ctx)
+    if request.idempotency_key:
+        result = aws_json.encode_result(request.operation, outcome.result)
+        results.put(row_key, StoredResult(result, outcome.arn), ttl_s=REQUEST_TTL_S)
     return outcome
+
+
+def _build_result_key(request: KeyRequested, caller: Caller) -> str:
+    """The key includes the caller, because readers of the topic see the idempotency keys of others."""
+    parts = (request.idempotency_key, caller.arn, request.operation, request.region, request.parameters)
+    return f"result/{hashlib.sha256(ascii(parts).encode()).hexdigest()}"
 
 
 def parse_parameters_or_empty(request: KeyRequested) -> Mapping[str, Any]:

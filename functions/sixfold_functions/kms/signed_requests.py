@@ -58,6 +58,7 @@ def digest(request: KeyRequested) -> bytes:
                 request.signed_at_ms,
                 request.region,
                 request.parameters,
+                *([request.idempotency_key] if request.idempotency_key else []),
             ),
         )
     ).digest()

@@ -59,7 +59,7 @@ def build_report(work: Work, status: str, summary: str, **fields: Any) -> Action
 async def run(process: Process, work: Work) -> Outcome:
     """Runs one task of a pipeline: a source action, a deployment, or a rule of a stage's condition.
 
-    A configuration or permission error is returned as a failure report. Raises BusError.
+    A configuration or permission error is returned as a failure report. Raises BusError, and OSError if a retry may help.
     """
     provider = work.action.provider
     if provider in model.LAMBDA_PROVIDERS:
@@ -72,6 +72,7 @@ async def run(process: Process, work: Work) -> Outcome:
     except BusError:
         raise
     except errors.SixfoldError as error:
+        errors.raise_if_transient(error)
         code = "PermissionError" if isinstance(error, permission.DeniedError) else "ConfigurationError"
         return build_report(work, FAILED, str(error), error_code=code)
 
@@ -118,6 +119,7 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
                 triggers.resolve_origin, repositories, repository, work.revision or ref, ref
             )
         except git.GitError as error:
+            errors.raise_if_transient(error)
             return build_report(work, FAILED, str(error), error_code="RevisionUnavailable")
     variables, outputs = build_source_outputs(work.action, origin)
     return build_report(

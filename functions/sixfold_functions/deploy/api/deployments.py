@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import re
-import secrets
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
@@ -61,11 +60,16 @@ async def _create(request: Request) -> Result:
     await request.authorize_group(*names)
     group = request.require_group(*names)
     await _check_options(request, group)
-    deployments = (await client.read_history(process)).list_newest_first(group.id)
+    # A client repeats the call if the response is lost. All attempts have this id, so only one deploys.
+    deployment_id = model.derive_deployment_id(request.call.derive_idempotency_key())
+    history = await client.read_history(process)
+    if deployment_id in history.deployments:
+        return {"deploymentId": deployment_id}
+    deployments = history.list_newest_first(group.id)
     _find_replaced(request, group, deployments)
     location = await _resolve_revision(request, group, deployments)
     deployment_request = DeploymentRequested(
-        deployment_id=model.derive_deployment_id(secrets.token_hex()),
+        deployment_id=deployment_id,
         application=names[0],
         group=names[1],
         group_id=DeploymentGroupId(group.id),
@@ -102,7 +106,10 @@ async def _create(request: Request) -> Result:
         current = (await catalog.read(process)).find_group(*names)
         if current is None or current.id != group.id:
             raise AwsError("DeploymentGroupDoesNotExistException", f"No Deployment Group found for name: {names[1]}")
-        replaced = _find_replaced(request, group, (await client.read_history(process)).list_newest_first(group.id))
+        history = await client.read_history(process)
+        if deployment_id in history.deployments:
+            return {"deploymentId": deployment_id}
+        replaced = _find_replaced(request, group, history.list_newest_first(group.id))
         await request.commit(deploymentId=deployment_request.deployment_id)
         for deployment in replaced:
             await client.signal(

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
+from sixfold import errors
 from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import content_store, private_files, yaml_document
 from sixfold.files.archive import ArchiveError, convert
@@ -102,6 +103,7 @@ async def resolve_artifact(process: Process, spec: DeploymentSpec, owner: Owner)
     except (content_store.ObjectNotFoundError, content_store.CorruptObjectError) as error:
         raise PlanError(_MISSING, str(error)) from error
     except (content_store.ObjectError, ArchiveError, yaml_document.DocumentError) as error:
+        errors.raise_if_transient(error)
         raise PlanError(_INVALID, str(error)) from error
     return artifact
 

@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from sixfold import errors
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import CommitStatusPosted
@@ -135,8 +136,8 @@ def find_last_pusher(repositories: client.GitRepositories, repository: str, ref:
                 for line in reversed(reflog.parse_log(tail)):
                     if line.new == commit:
                         return Actor(line.pusher, _to_arn(line.pusher), line.pusher_id)
-    except OSError:
-        pass
+    except OSError as error:
+        errors.raise_if_transient(error)  # an unknown pusher could approve the pull request
     return Actor("")
 
 

@@ -159,6 +159,7 @@ class Build:
         except BusError:
             raise
         except errors.SixfoldError as error:
+            errors.raise_if_transient(error)
             # The message can have the build's patterns and file names: of any length, and not always UTF-8.
             reason = self._log.redact(str(error))[:_REASON_CHARS_MAX].encode(errors="replace").decode()
             summary = "; ".join([reason, *([self._tests.summary] if self._tests else [])])
@@ -493,6 +494,7 @@ class Build:
             names_by_path = {path: name for name, path in itertools.islice(selected_files, reports.FILES_MAX + 1)}
             tests = reports.read(((name, path) for path, name in names_by_path.items()), self._log.redact)
         except (artifacts.ArtifactError, archive.PackError, OSError, RecursionError) as error:
+            errors.raise_if_transient(error)
             return str(error)
         if not names_by_path:
             return f"no file matches {', '.join(pattern for selection in selections for pattern in selection.files)}"

@@ -68,6 +68,10 @@ class Server:
             self._task = asyncio.create_task(self._run_in_loop(), name="bus server")
         try:
             await asyncio.shield(asyncio.wrap_future(self._ready))
+        except OSError as error:
+            raise BusUnavailableError(
+                f"cannot open the bus in {self._directory}: {error}; fix that, then try again"
+            ) from error
         except asyncio.CancelledError:
             self._request_stop()
             raise
@@ -130,11 +134,11 @@ class Server:
                 )
             except OSError as error:
                 raise BusUnavailableError(f"cannot open the socket of the bus at {path}: {error}") from error
-            path.chmod(0o600)
-            self._ready.set_result(None)
             try:
-                await self._stopping.wait()
-                server.close()
+                with contextlib.closing(server):
+                    path.chmod(0o600)
+                    self._ready.set_result(None)
+                    await self._stopping.wait()
                 broker.close()
             finally:  # connected clients must notice that this owner has ended
                 for session in list(broker.sessions):

@@ -296,6 +296,7 @@ class AwsEndpoint:
                 request.headers.get("user-agent", "")[:256],
                 request.region,
                 request.is_tls,
+                request.headers.get("amz-sdk-invocation-id", ""),
             ),
         )
 

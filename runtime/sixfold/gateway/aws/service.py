@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
@@ -29,6 +30,9 @@ STATUS: Mapping[str, int] = {
 }
 """Status of error codes that no service model contains; others are 400. AWS, "Common Errors" of the STS and KMS API
 references."""
+_UNMARKED_FAULTS = frozenset({"KMSInternalException"})
+"""Errors that AWS sends with the status 500, so that clients retry, although their models do not say so. Source: AWS KMS
+API Reference."""
 
 
 def get_status(error: AwsError, model: ServiceModel | None) -> int:
@@ -38,6 +42,8 @@ def get_status(error: AwsError, model: ServiceModel | None) -> int:
     shape = None if model is None else model.shape_for_error_code(error.code)
     if shape is None:
         return STATUS.get(error.code, 400)
+    if error.code in _UNMARKED_FAULTS:
+        return 500
     status_code = shape.metadata.get("error", {}).get("httpStatusCode")
     return int(status_code) if status_code else 500 if shape.metadata.get("fault") else 400
 
@@ -139,6 +145,18 @@ class Call(NamedTuple):
     """Region in the signature; empty for unsigned calls."""
     is_tls: bool
     """Whether the client used TLS, to the gateway or to a trusted proxy."""
+    invocation_id: str = ""
+    """The header `amz-sdk-invocation-id`. AWS's SDKs send the same random value in all attempts of one call."""
+
+    def derive_idempotency_key(self) -> str:
+        """Returns a key that all attempts of this call share, and no other call has.
+
+        An operation that would otherwise take effect twice uses it to recognize a retry. If the client sends no
+        invocation id, each attempt has its own key.
+        """
+        caller = self.principal and (self.principal.kind, self.principal.name)
+        parts = (self.invocation_id or self.request_id, caller, self.region, self.operation, self.parameters)
+        return hashlib.sha256(ascii(parts).encode()).hexdigest()
 
 
 Handler = Callable[[Call], Awaitable[Mapping[str, Any]]]
