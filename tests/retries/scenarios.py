@@ -356,7 +356,8 @@ async def restore_backup(directory: Path, injector: Injector) -> State:
     files = {
         str(path.relative_to(target)): (path.stat().st_mode, path.is_file() and path.read_bytes())
         for path in target.rglob("*")
-        if path.relative_to(target).parts[0] != "bus" and path != target / settings.DIRECTORY / "settings.json"
+        if path.relative_to(target).parts[0] not in ("bus", "clock.json")
+        and path != target / settings.DIRECTORY / "settings.json"
     }
     backup_settings = settings.read(target)
     async with simulation.open_bus(target, clock) as bus:

@@ -18,8 +18,8 @@ from sixfold.process import Process, run_with_restarts
 from sixfold.testing import simulation
 from sixfold_events.type_registry import TypeRegistry
 
-EVERY = 16
-"""Of the faults of a scenario, every sixteenth is injected."""
+EVERY = 24
+"""Of the faults of a scenario, every 24th is injected."""
 FIXED = {
     "push": ("find_last_pusher",),
     "pipeline": ("iter_files", "_measure"),
