@@ -22,6 +22,7 @@ from tests.retries.system import ATTEMPTS_MAX, RETRY_DELAY_S, RUN_AT_S, Rejected
 from sixfold import errors
 from sixfold.bus import changes, open_importer
 from sixfold.files import private_files
+from sixfold.files.content_store import Owner
 from sixfold.testing import simulation
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeploymentFinished
@@ -31,7 +32,7 @@ from sixfold_functions.backup import restore, settings
 from sixfold_functions.backup.service import BackupService
 from sixfold_functions.deploy import client as deploy_client
 from sixfold_functions.deploy import model as deploy_model
-from sixfold_functions.deploy import registration
+from sixfold_functions.deploy import owners, registration
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.capability import capability as deploy
 from sixfold_functions.deploy.revision import bundle
@@ -199,12 +200,14 @@ async def prepare_deployment(directory: Path, injector: Injector) -> None:
     async with run_system(directory, injector, DEPLOY) as system:
         await create_deployment_group(system)
         bundle.pack(write_files(directory / "revision", REVISION), directory / "revision.tar.gz")
-        digest = await system.process.objects.put(directory / "revision.tar.gz")
+        application = (await system.call("codedeploy", "GetApplication", applicationName="web"))["application"]
+        owner = Owner(owners.APPLICATION, application["applicationId"])
+        digest = await system.process.objects.put(owner, directory / "revision.tar.gz")
         (directory / "digest").write_text(digest)
 
 
 async def run_deployment(directory: Path, injector: Injector) -> State:
-    location = {"bucket": "sixfold", "key": (directory / "digest").read_text(), "bundleType": "tgz"}
+    location = {"bucket": owners.BUCKET, "key": (directory / "digest").read_text(), "bundleType": "tgz"}
     async with run_system(directory, injector, DEPLOY) as system:
 
         async def has_ended() -> bool:
