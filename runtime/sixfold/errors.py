@@ -56,17 +56,26 @@ def get_message(error: BaseException) -> str:
         return f"no message: {type(failure).__name__} in {type(error).__name__}.__str__"
 
 
-def raise_if_transient(error: BaseException) -> None:
-    """Raises the OSError that is or caused `error`, if it is a failure of the machine that may pass.
+def find_transient_cause(error: BaseException) -> OSError | None:
+    """Returns the OSError that is or caused `error`, if it is a failure of the machine that may pass.
 
-    Examples are an I/O error, a full disk, and a lack of memory or file descriptors. Call this before an error becomes
-    a lasting result, such as "the credential is unknown" or "the build has failed". The caller is then retried.
+    Examples are an I/O error, a full disk, and a lack of memory or file descriptors.
     """
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS:
-            raise cause from None
+            return cause
         cause = cause.__cause__
+    return None
+
+
+def raise_if_transient(error: BaseException) -> None:
+    """Raises the result of `find_transient_cause`, if there is one, so that the work is retried.
+
+    Call it before an error becomes a lasting result, such as "the credential is unknown" or "the build has failed".
+    """
+    if cause := find_transient_cause(error):
+        raise cause from None
 
 
 class UnknownNameError(UsageError):

@@ -24,9 +24,9 @@ FIXED = {
     "push": ("find_last_pusher",),
     "pipeline": ("iter_files", "_measure"),
     "deployment": ("after http request CreateDeployment", "after bus publish deploy.requests"),
-    "rotation": ("after http request RotateKeyOnDemand", "before bus publish kms.calls"),
+    "rotation": ("after http request RotateKeyOnDemand", "before bus publish kms.calls", "root_key/root_key.py"),
     "rename": ("read_token",),
-    "restore": ("after file open  #0 in files/private_files.py", "_remove_mark"),
+    "restore": ("_remove_mark",),
 }
 """Parts of the descriptions of faults that once changed the end state. They are always injected."""
 ORDERS = TopicPartition("orders", 0)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import platform
+from sixfold import errors, platform
 from sixfold.process import Process
 from sixfold_functions.root_key import root_key, unseal_secrets
 from sixfold_functions.root_key.file_format import DomainKeys, KeySet
@@ -136,6 +136,8 @@ class Vault:
                 "cannot open the root key; all key requests are rejected", action="kms.sealed", reason=str(error)
             )
             self._keys, self._shared_secret, self._seal_parameters = error, b"", {}
+            if errors.find_transient_cause(error):
+                stamps = () if is_first else (None,)  # they match no files, so the next use tries again
         self._stamps, self._refreshed_s = stamps, self._clock.monotonic()
 
     def _open(self, is_first: bool) -> KeySet:
