@@ -7,19 +7,21 @@ token has 256 random bits, so a plain hash is sufficient. Deleting the JSON file
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import hmac
-import json
 import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.files import private_files
+from sixfold.files.state_file import DamagedFileError, StateFile
 
 DIRECTORY = "credentials"
 BOOTSTRAP = "bootstrap.token"
@@ -77,6 +79,19 @@ def revoke(data_dir: Path, *, kind: str, name: str) -> None:
             (data_dir / DIRECTORY / f"{kind}-{name}.{suffix}").unlink(missing_ok=True)
 
 
+class _Record(msgspec.Struct, frozen=True):
+    """What the gateway knows about a token: its owner and its digest."""
+
+    kind: str
+    name: str
+    attributes: dict[str, str]
+    sha256: str
+
+
+RECORD = StateFile(f"{DIRECTORY}/*.json", _Record, on_damage="recreate")
+"""The token of a damaged record is rejected until the next start, which writes the record again."""
+
+
 def bootstrap(data_dir: Path) -> Path:
     """Creates the operator's credential unless it exists. Returns the path of the token file, which has mode 0600."""
     return _create(data_dir, BOOTSTRAP.removesuffix(".token"), Principal("operator", "bootstrap"))
@@ -90,6 +105,8 @@ def read_token(path: Path) -> str:
         raise CredentialError(
             f"no credential at {path} ({error.strerror}); the first `sixfold up` creates it. Otherwise check --data-dir"
         ) from error
+    except UnicodeDecodeError:
+        raise CredentialError(f"{path} is not text; delete it, and the next `sixfold up` creates a new one") from None
     if not text:
         raise CredentialError(f"{path} is empty; delete it, and the next `sixfold up` creates a new one")
     return text
@@ -110,35 +127,36 @@ def _create(data_dir: Path, stem: str, principal: Principal) -> Path:
     path = directory / f"{stem}.token"
     if not path.exists():
         private_files.write_new(path, f"{secrets.token_urlsafe(_TOKEN_BYTES)}\n".encode())
-    record = {
-        "kind": principal.kind,
-        "name": principal.name,
-        "attributes": dict(principal.attributes),
-        "sha256": _digest(read_token(path)),
-    }
+    record = _Record(principal.kind, principal.name, dict(principal.attributes), _digest(read_token(path)))
     record_path = directory / f"{stem}.json"
-    if not record_path.exists() or _read(record_path) != record:
-        private_files.replace(record_path, f"{json.dumps(record)}\n".encode())
+    if _read(record_path) != record:
+        RECORD.write(record_path, record)
     return path
+
+
+def verify_token(path: Path) -> None:
+    """Raises CredentialError if the token in the file `path` is not the one that the gateway accepts."""
+    digest = _digest(read_token(path))
+    with contextlib.suppress(FileNotFoundError, DamagedFileError):
+        if RECORD.verify(path.with_suffix(".json")).sha256 != digest:
+            raise CredentialError(
+                f"{path} was changed after it was created; delete it, and the next `sixfold up` creates a new one"
+            )
 
 
 def _digest(text: str) -> str:
     return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
-def _read(path: Path) -> dict[str, Any] | None:
+def _read(path: Path) -> _Record | None:
     try:
-        record = json.loads(path.read_text())
-        attributes = {str(name): str(value) for name, value in record.get("attributes", {}).items()}
-        return {**{name: str(record[name]) for name in ("kind", "name", "sha256")}, "attributes": attributes}
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+        return RECORD.read(path)
+    except (IsADirectoryError, PermissionError):
         return None  # other errors may pass, such as a lack of file descriptors
-    except (ValueError, KeyError, TypeError, AttributeError):
-        return None
 
 
-def _to_principal(record: Mapping[str, Any]) -> Principal:
-    return Principal(record["kind"], record["name"], attributes=record["attributes"])
+def _to_principal(record: _Record) -> Principal:
+    return Principal(record.kind, record.name, attributes=record.attributes)
 
 
 class Verifier:
@@ -195,7 +213,7 @@ class Verifier:
         is_mtime_stable = self._clock.now() - changed_ns / 1e9 > _MTIME_RESOLUTION_S
         # Not `glob`: newer versions of Python hide its errors.
         records = (_read(path) for path in sorted(self._directory.iterdir()) if path.suffix == ".json")
-        self._records = [(record["sha256"].encode(), _to_principal(record)) for record in records if record]
+        self._records = [(record.sha256.encode(), _to_principal(record)) for record in records if record]
         self._mtime_ns, self._is_mtime_stable = (
             changed_ns,
             is_mtime_stable,

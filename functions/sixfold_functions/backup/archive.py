@@ -16,6 +16,7 @@ from __future__ import annotations
 import bisect
 import collections
 import concurrent.futures
+import contextlib
 import hashlib
 import hmac
 import os
@@ -39,6 +40,7 @@ IDLE_MS = 4000
 """Interval of restore points while nothing changes."""
 POINTS_AHEAD = 8
 """Number of points that are read at the same time."""
+DAMAGED_POINTS_MAX = 100
 _FORMAT = b"sixfold backup 1"
 _SALT_BYTES = 32
 _NONCE = bytes(12)  # each key encrypts one object
@@ -212,6 +214,20 @@ class Archive:
         point, data = self._read(_format_point_name(sequence), RestorePoint)
         return StoredPoint(point, hashlib.sha256(data).digest())
 
+    def find_readable_point(self, sequence: int, first: int = 1) -> StoredPoint | None:
+        """Returns the last undamaged restore point from `first` to `sequence`; None if there is none.
+
+        Gives up after `DAMAGED_POINTS_MAX` damaged points.
+        """
+        for candidate in range(sequence, max(first - 1, sequence - DAMAGED_POINTS_MAX), -1):
+            with contextlib.suppress(DamagedError):
+                return self.read_point(candidate)
+        return None
+
+    def has_root(self, content: bytes) -> bool:
+        """Whether the backup has the root key file with this `content`."""
+        return any(item.name == f"roots/{compute_root_name(content)}" for item in self.store.names("roots"))
+
     def find_point_at(self, newest: RestorePoint, at_ms: int) -> RestorePoint:
         """Returns the backup's last restore point at or before `at_ms`. Raises BackupError if there is none."""
         sequences = range(newest.first, newest.sequence + 1)
@@ -224,12 +240,12 @@ class Archive:
     def _read_time_ms(self, sequence: int) -> int:
         """Returns the time of the restore point with this sequence number, for a binary search.
 
-        If that restore point is damaged, returns the time of the next one.
+        If that restore point is damaged, returns the time of the next undamaged one.
         """
-        try:
-            return self.read_point(sequence).point.at_ms
-        except DamagedError:
-            return self.read_point(sequence + 1).point.at_ms
+        for candidate in range(sequence, sequence + DAMAGED_POINTS_MAX):
+            with contextlib.suppress(DamagedError):
+                return self.read_point(candidate).point.at_ms
+        return self.read_point(sequence).point.at_ms
 
     def read_points(self, first: int, last: int) -> Iterator[RestorePoint]:
         """Yields the restore points with the numbers from `first` to `last`.
@@ -265,7 +281,10 @@ class Archive:
         """Returns the sequence number of the full copy from which a restore to the time `since_ms` starts."""
         base = self.read_point(newest.base).point
         while base.at_ms > since_ms and base.sequence > newest.first:
-            base = self.read_point(self.read_point(base.sequence - 1).point.base).point
+            earlier = self.find_readable_point(base.sequence - 1, newest.first)
+            if earlier is None:
+                return newest.first
+            base = self.read_point(earlier.point.base).point
         return base.sequence
 
     def delete_before(self, first: RestorePoint) -> None:

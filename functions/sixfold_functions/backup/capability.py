@@ -25,4 +25,8 @@ capability = Capability(
         ),
     ),
     command_groups={"restore": ("sixfold_functions.backup.cli:restore", "Bring a system back from its backup.")},
+    state_files=(
+        "sixfold_functions.backup.settings:SETTINGS",
+        "sixfold_functions.backup.settings:STATUS",
+    ),
 )

@@ -9,6 +9,8 @@ raise OSError or PrivateFileError.
 from __future__ import annotations
 
 import os
+import struct
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -17,10 +19,12 @@ import msgspec
 
 from sixfold import platform
 from sixfold.files import private_files
+from sixfold.files.state_file import DamagedFileError
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.scanner import Stamp
 
-_LENGTH_BYTES = 4
+_HEAD = struct.Struct(">II")
+"""The length and the CRC-32 of an entry."""
 
 
 class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -31,6 +35,8 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True):
     is_base: bool
     positions: dict[str, int]
     stamps: dict[bytes, Stamp | None]
+    sequence: int
+    """Number of the point."""
 
 
 class Cursor(NamedTuple):
@@ -46,19 +52,42 @@ def _get_path(data_dir: Path) -> Path:
 
 def _frame_entry(entry: JournalEntry) -> bytes:
     data = msgspec.msgpack.encode(entry)
-    return len(data).to_bytes(_LENGTH_BYTES) + data
+    return _HEAD.pack(len(data), zlib.crc32(data)) + data
 
 
 def _parse_entries(data: bytes) -> Iterator[tuple[JournalEntry, int]]:
-    """Yields each journal entry in `data` with the offset of its end. Stops at an entry that a crash has cut off."""
+    """Yields each journal entry in `data` with the offset of its end. Stops at one that is cut off or damaged."""
     end = 0
-    while end < len(data):
-        start = end + _LENGTH_BYTES
-        end = start + int.from_bytes(data[end:start])
-        try:
-            yield msgspec.msgpack.decode(data[start:end], type=JournalEntry), end
-        except msgspec.DecodeError:
+    while end + _HEAD.size < len(data):
+        length, checksum = _HEAD.unpack_from(data, end)
+        start = end + _HEAD.size
+        end = start + length
+        if not length or zlib.crc32(data[start:end]) != checksum:
             return
+        yield msgspec.msgpack.decode(data[start:end], type=JournalEntry), end
+
+
+def _read(data_dir: Path) -> bytes:
+    path = _get_path(data_dir)
+    return path.read_bytes() if path.exists() else b""
+
+
+def check(data_dir: Path) -> None:
+    """Raises DamagedFileError if the journal has an invalid entry. Call it if it lacks the newest point."""
+    path, data = _get_path(data_dir), _read(data_dir)
+    valid_bytes = max((end for _, end in _parse_entries(data)), default=0)
+    if valid_bytes < len(data):
+        fix = "run `sixfold backup stop`, then `sixfold backup start` with another place"
+        raise DamagedFileError(path, f"the entry at byte {valid_bytes} is invalid", fix)
+
+
+def truncate_after(data_dir: Path, sequence: int) -> bool:
+    """Deletes the entries after that of the restore point `sequence`. Returns False if the journal lacks this point."""
+    for entry, end in _parse_entries(_read(data_dir)):
+        if entry.sequence == sequence:
+            os.truncate(_get_path(data_dir), end)
+            return True
+    return False
 
 
 def append(data_dir: Path, entry: JournalEntry) -> None:
@@ -83,7 +112,7 @@ def resume(data_dir: Path, digest: bytes) -> Cursor | None:
     Deletes the journal's entries after that point. Returns None if the journal does not have that point.
     """
     path, cursor = _get_path(data_dir), Cursor({}, {})
-    for entry, end in _parse_entries(path.read_bytes() if path.exists() else b""):
+    for entry, end in _parse_entries(_read(data_dir)):
         if entry.is_base:
             cursor = Cursor({}, {})
         cursor.positions.update(entry.positions)

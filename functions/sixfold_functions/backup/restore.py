@@ -30,7 +30,6 @@ from sixfold_functions.volume import client as volume_client
 SILENCE_MS = 10_000
 """A system counts as lost if it has stored no restore point for this long."""
 _ROOTS_MAX = 8
-_DAMAGED_POINTS_MAX = 100
 _EMBEDDED = "embedded"
 _KEEP_TOPICS_WARNING = (
     "the topics are as they were, so their last events may name commits or artifacts that are gone; volumes whose "
@@ -48,6 +47,8 @@ class Backup(NamedTuple):
     archive: Archive
     newest: RestorePoint
     """The newest point that can be read."""
+    last_sequence: int
+    """Number of the newest point, even if it is damaged."""
     damage: str
     """Why later points cannot be read; empty if there are none."""
     root_file: bytes
@@ -122,17 +123,17 @@ def open_backup(url: str, get_secret: Callable[[Seal], UnsealSecret]) -> Backup:
     newest, damage = _find_newest_readable(backup_archive, sequence)
     if newest.root not in roots and not damage:
         raise failure
-    return Backup(url, backup_archive, newest, damage, *roots.get(newest.root, any_root))
+    return Backup(url, backup_archive, newest, sequence, damage, *roots.get(newest.root, any_root))
 
 
 def _find_newest_readable(backup_archive: Archive, sequence: int) -> tuple[RestorePoint, str]:
-    damage = ""
-    for candidate in range(sequence, max(0, sequence - _DAMAGED_POINTS_MAX), -1):
-        try:
-            return backup_archive.read_point(candidate).point, damage
-        except DamagedError as error:
-            damage = damage or str(error)
-    raise DamagedError(damage)
+    try:
+        return backup_archive.read_point(sequence).point, ""
+    except DamagedError as error:
+        readable = backup_archive.find_readable_point(sequence - 1)
+        if readable is None:
+            raise
+        return readable.point, str(error)
 
 
 def plan_restore(backup: Backup, at_ms: int | None) -> RestorePlan:
@@ -354,7 +355,7 @@ def _write_all(
         url=backup.url,
         started_ms=clocks.now_ms(clock),
         retention_days=backup.newest.retention_days,
-        takes_over_after=backup.newest.sequence,
+        takes_over_after=backup.last_sequence,
     )
     settings.write(data_dir, backup_settings)
 

@@ -27,6 +27,7 @@ from sixfold_functions.backup import archive, journal, settings, volumes
 from sixfold_functions.backup.archive import Archive, RestorePoint, StoredPoint
 from sixfold_functions.backup.errors import BackupError, DamagedError, OtherWriterError
 from sixfold_functions.backup.recorder import Cut, DivergedError, Recorder
+from sixfold_functions.root_key import root_key
 from sixfold_functions.root_key.vault import Vault, open_vault
 from sixfold_functions.volume import client as volume_client
 
@@ -78,6 +79,8 @@ class BackupWriter:
         self._housekeeping: asyncio.Task[None] | None = None
         self._housekeeping_ms = 0
         self._first = 1
+        self._damaged_sequence = 0
+        """The newest point at the start, if it was damaged. It stays in the store."""
         self._deleted_before = 0
         self._root_file = b""
 
@@ -87,15 +90,36 @@ class BackupWriter:
         sequence = await asyncio.to_thread(archive.find_newest_sequence, self.archive.store)
         cursor = None
         if sequence:
-            self.newest = await asyncio.to_thread(self.archive.read_point, sequence)
+            try:
+                self.newest = await asyncio.to_thread(self.archive.read_point, sequence)
+            except DamagedError as error:
+                await asyncio.to_thread(self._skip_damaged, sequence, error)
+                return
             self._first = self.newest.point.first
             cursor = await asyncio.to_thread(journal.resume, data_dir, self.newest.digest)
             if cursor is None and sequence > self._settings.takes_over_after:
+                await asyncio.to_thread(journal.check, data_dir)
                 raise OtherWriterError(self._settings.url)
         if self.newest is None or cursor is None:
             await asyncio.to_thread(journal.replace, data_dir, None)
         else:
             self._recorder = Recorder(self._process, self._vault, self.archive, self.newest.point.generation, cursor)
+
+    def _skip_damaged(self, sequence: int, error: DamagedError) -> None:
+        """Prepares a full copy after the damaged newest point `sequence`. Raises `error` if another system wrote it."""
+        data_dir = self._process.data_dir
+        readable = self.archive.find_readable_point(sequence - 1)
+        if readable is None and not self.archive.has_root(root_key.get_file_path(data_dir).read_bytes()):
+            raise error
+        if sequence <= self._settings.takes_over_after:
+            journal.replace(data_dir, None)
+        elif not journal.truncate_after(data_dir, sequence):
+            raise error
+        _log.error(
+            "the newest restore point is damaged; starting a full backup", action="backup.damaged", error=str(error)
+        )
+        self.newest, self._damaged_sequence = readable, sequence
+        self._first = sequence + 1 if readable is None else readable.point.first
 
     async def close(self) -> None:
         """Ends all work in the background."""
@@ -154,7 +178,7 @@ class BackupWriter:
     def _store(self, recorder: Recorder, cut: Cut) -> StoredPoint:
         data_dir, collected = self._process.data_dir, recorder.pop_changes()
         last = None if self.newest is None else self.newest.point
-        sequence = 1 if last is None else last.sequence + 1
+        sequence = max(0 if last is None else last.sequence, self._damaged_sequence) + 1
         point = RestorePoint(
             sequence=sequence,
             previous=b"" if self.newest is None else self.newest.digest,
@@ -173,7 +197,7 @@ class BackupWriter:
         )
         data = self.archive.encode(point)
         entry = journal.JournalEntry(
-            hashlib.sha256(data).digest(), point.base == sequence, collected.positions, collected.stamps
+            hashlib.sha256(data).digest(), point.base == sequence, collected.positions, collected.stamps, sequence
         )
         journal.append(data_dir, entry)
         if cut.root_file != self._root_file or entry.is_base:

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold.files import private_files
+from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold_functions.backup.errors import BackupError
 
 DIRECTORY = "backup"
@@ -38,21 +39,30 @@ class SystemBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
+SETTINGS = StateFile(
+    f"{DIRECTORY}/settings.json",
+    SystemBackupSettings,
+    on_damage="refuse",
+    fix="delete it, then run `sixfold backup start`",
+)
+STATUS = StateFile(f"{DIRECTORY}/status.json", SystemBackupStatus, on_damage="recreate")
+
+
 def read(data_dir: Path) -> SystemBackupSettings | None:
     """Returns the settings; None if the backup is off. Raises BackupError."""
     path = data_dir / DIRECTORY / "settings.json"
     try:
-        return msgspec.json.decode(path.read_bytes(), type=SystemBackupSettings)
-    except FileNotFoundError:
-        return None
-    except (OSError, msgspec.DecodeError) as error:
-        raise BackupError(f"cannot read {path}: {error}; delete it, then run `sixfold backup start`") from error
+        return SETTINGS.read(path)
+    except DamagedFileError as error:
+        raise BackupError(str(error)) from error
+    except OSError as error:
+        raise BackupError(f"cannot read {path}: {error}; {SETTINGS.fix}") from error
 
 
 def write(data_dir: Path, settings: SystemBackupSettings) -> None:
     """Stores the settings durably. Raises PrivateFileError."""
     private_files.make_directory(data_dir / DIRECTORY)
-    private_files.replace(data_dir / DIRECTORY / "settings.json", msgspec.json.encode(settings))
+    SETTINGS.write(data_dir / DIRECTORY / "settings.json", settings)
 
 
 def remove(data_dir: Path) -> None:
@@ -64,15 +74,15 @@ def remove(data_dir: Path) -> None:
 def read_status(data_dir: Path) -> SystemBackupStatus:
     """Reads the status that the backup service saved last; a default status if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode((data_dir / DIRECTORY / "status.json").read_bytes(), type=SystemBackupStatus)
-    except (OSError, msgspec.DecodeError):
+        return STATUS.read(data_dir / DIRECTORY / "status.json") or SystemBackupStatus()
+    except OSError:
         return SystemBackupStatus()
 
 
 def write_status(data_dir: Path, status: SystemBackupStatus) -> None:
     """Replaces the backup's status file, `status.json`, without an fsync. Raises OSError."""
     draft = data_dir / DIRECTORY / "status.draft"
-    draft.write_bytes(msgspec.json.encode(status))
+    draft.write_bytes(STATUS.encode(status))
     draft.replace(draft.with_suffix(".json"))
 
 

@@ -31,4 +31,12 @@ capability = Capability(
     panels=("sixfold_functions.deploy.api.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
     security_warning="sixfold_functions.sandbox:security_warning",
+    state_files=(
+        "sixfold_functions.deploy.agent.state_directory:HANDLED",
+        "sixfold_functions.deploy.agent.state_directory:JOURNAL",
+        "sixfold_functions.deploy.agent.state_directory:CLEANUP_MANIFEST",
+        "sixfold_functions.deploy.agent.state_directory:LAST_INSTALL",
+        "sixfold_functions.deploy.revision.sources:TOKEN_FILE",
+    ),
+    deep_checks={"signing-key": "sixfold_functions.deploy.signed_command:problems"},
 )

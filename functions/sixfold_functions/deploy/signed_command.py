@@ -8,14 +8,16 @@ The private key is in `<data_dir>/deploy` with mode 0600. Agents have only the p
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from sixfold.capability import Problem
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 
@@ -124,7 +126,7 @@ def read_private_key(path: Path) -> Ed25519PrivateKey:
         key = serialization.load_pem_private_key(path.read_bytes(), None)
     except private_files.PrivateFileError as error:
         raise SigningKeyError(str(error)) from error
-    except ValueError as error:
+    except (ValueError, UnsupportedAlgorithm) as error:
         raise SigningKeyError(
             f"{path} is not a valid private key: {error}; delete it and {PUBLIC_NAME}, restart to create a new pair, "
             f"and copy the new {PUBLIC_NAME} to agents on other machines"
@@ -138,13 +140,25 @@ def read_public_key(path: Path) -> Ed25519PublicKey:
     """Reads a public key. Raises SigningKeyError if the file holds no Ed25519 key."""
     try:
         key = serialization.load_pem_public_key(path.read_bytes())
-    except ValueError as error:
+    except (ValueError, UnsupportedAlgorithm) as error:
         raise SigningKeyError(
             f"{path} is not a valid public key: {error}; copy signing.pub from the system again"
         ) from error
     if not isinstance(key, Ed25519PublicKey):
         raise SigningKeyError(f"{path} holds a {type(key).__name__}, expected an Ed25519 public key")
     return key
+
+
+def problems(data_dir: Path) -> Iterator[Problem]:
+    """Yields a problem for `sixfold doctor --deep` if the key files do not belong together. Raises SigningKeyError."""
+    private_path, public_path = data_dir / "deploy" / PRIVATE_NAME, data_dir / "deploy" / PUBLIC_NAME
+    if not (private_path.exists() and public_path.exists()):
+        return
+    if read_private_key(private_path).public_key() != read_public_key(public_path):
+        yield Problem(
+            f"{private_path} or {public_path} is damaged: they are not a pair",
+            f"delete both, restart to create a new pair, and copy the new {PUBLIC_NAME} to agents on other machines",
+        )
 
 
 def open_signer(process: Process) -> Ed25519PrivateKey:

@@ -24,4 +24,10 @@ capability = Capability(
     command_groups={
         "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")
     },
+    state_files=(
+        "sixfold_functions.git.push_events:PUBLISHED",
+        "sixfold_functions.git.storage.repositories:REPOSITORY_ID",
+        "sixfold_functions.git.transport.ssh_access:ANNOUNCEMENT",
+    ),
+    deep_checks={"repositories": "sixfold_functions.git.checks:problems"},
 )

@@ -30,6 +30,7 @@ from sixfold import platform
 from sixfold_functions.git import client
 from sixfold_functions.git.storage import command
 from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.git.storage.repositories import read_refs
 
 FILE, EXECUTABLE, SYMLINK, DIRECTORY, SUBMODULE = 0o100644, 0o100755, 0o120000, 0o40000, 0o160000
 TIMEOUT_S = 60.0
@@ -86,6 +87,8 @@ def read_ref(repository: Path, ref: str) -> str:
     """Returns the id that a full ref or `HEAD` points to; empty if there is no such ref."""
     if ref != "HEAD" and not is_ref_name(ref):
         return ""
+    if oid := read_refs(repository, [ref]).get(ref):  # raises an error for a damaged ref
+        return oid
     try:
         return DiskRefsContainer(repository)[Ref(ref.encode(errors="replace"))].decode()
     except (KeyError, SymrefLoop):

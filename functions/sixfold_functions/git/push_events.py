@@ -18,12 +18,19 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, NewRecord
-from sixfold.files import private_files
 from sixfold.files.lock import FileLock
+from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
-from sixfold_functions.git.storage.repositories import GitRepositories, is_ref_name, read_refs
+from sixfold_functions.git.storage.repositories import (
+    PUBLISHED_FILE,
+    GitRepositories,
+    damaged_ref_error,
+    is_ref_name,
+    read_refs,
+    require_deleted,
+)
 
 LOOKBACK_BYTES = 8192
 """How far to read back in a reflog to find the last published line.
@@ -46,6 +53,10 @@ class PublishedState(msgspec.Struct):
 
     refs: dict[str, reflog.PublishedPosition] = {}
     deletions: dict[str, Deletion] = {}
+
+
+PUBLISHED = StateFile(f"git/*.git/{PUBLISHED_FILE}", PublishedState, on_damage="recreate")
+"""It is re-created from the reflogs. Only the last update of each ref is published again, so no old commit is built."""
 
 
 class PushEventPublisher:
@@ -114,23 +125,27 @@ class PushEventPublisher:
         self, name: str, refs: Collection[str] | None
     ) -> tuple[PublishedState, list[reflog.RefUpdate]]:
         path = self._repositories.path(name)
-        published = _load(path)
+        stored = PUBLISHED.read(path / PUBLISHED_FILE)
+        is_damaged = stored is None and (path / PUBLISHED_FILE).exists()
+        published = stored or PublishedState()
         now_ms = clocks.now_ms(self._clock)
-        if refs is None:
+        if refs is None or is_damaged:
             refs = self._repositories.list_refs(name).keys() | published.refs.keys()
         refs = {*refs, *published.deletions}  # a failed attempt may have deleted refs without publishing that
         names = sorted(ref for ref in refs if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
-        values = read_refs(path, names)
         all_updates: list[reflog.RefUpdate] = []
         for ref in names:
             position = published.refs.get(ref, reflog.PublishedPosition())
+            try:
+                current = _read_checked_ref(path, ref, position, is_being_deleted=ref in published.deletions)
+            except DamagedFileError as error:  # the other refs continue
+                log.error("a ref is damaged", action="git.ref.damaged", repository=name, error=str(error))
+                continue
             log_id, before, lines = _read_log(path / "logs" / ref, position)
-            updates, after = reflog.find_unpublished_updates(
-                ref, position, values.get(ref, reflog.NO_COMMIT), before, lines, now_ms
-            )
+            updates, after = reflog.find_unpublished_updates(ref, position, current, before, lines, now_ms)
             if updates:
                 deletion = published.deletions.pop(ref, None)
-                all_updates += [_with_deleter(update, deletion) for update in updates]
+                all_updates += [_with_deleter(update, deletion) for update in (updates[-1:] if is_damaged else updates)]
                 published.refs[ref] = msgspec.structs.replace(after, log_id=log_id)
         return published, all_updates
 
@@ -147,6 +162,23 @@ class PushEventPublisher:
         )
         identifier = reflog.derive_event_id(repository_id, update)
         return publisher.create_record(event, source=f"/git/{name}", clock=self._clock, event_id=identifier)
+
+
+def _read_checked_ref(path: Path, ref: str, position: reflog.PublishedPosition, *, is_being_deleted: bool) -> str:
+    """Returns the value of a ref; NO_COMMIT if it does not exist. Raises DamagedFileError."""
+    current = read_refs(path, [ref]).get(ref, reflog.NO_COMMIT)
+    if current == position.commit:
+        return current
+    if current == reflog.NO_COMMIT and not is_being_deleted:
+        require_deleted(path, ref)
+    elif current != reflog.NO_COMMIT and _is_similar(current, position.commit):
+        raise damaged_ref_error(path, ref, f"expected {position.commit}, found {current}")
+    return current
+
+
+def _is_similar(oid: str, other: str) -> bool:
+    """Whether two ids differ in only one digit, as after a flipped bit. Nobody can create two such objects."""
+    return sum(digit != other_digit for digit, other_digit in zip(oid, other, strict=True)) == 1
 
 
 def _with_deleter(update: reflog.RefUpdate, deletion: Deletion | None) -> reflog.RefUpdate:
@@ -186,12 +218,5 @@ def _read_log(path: Path, position: reflog.PublishedPosition) -> tuple[int, str 
     return log_id, position.commit, lines[first:]
 
 
-def _load(path: Path) -> PublishedState:
-    try:
-        return msgspec.json.decode((path / "sixfold" / "published.json").read_bytes(), type=PublishedState)
-    except FileNotFoundError:
-        return PublishedState()
-
-
 def _store(path: Path, published: PublishedState) -> None:
-    private_files.replace(path / "sixfold" / "published.json", msgspec.json.encode(published))
+    PUBLISHED.write(path / PUBLISHED_FILE, published)

@@ -33,4 +33,8 @@ capability = Capability(
         "role": ("sixfold_functions.iam.cli.roles:app", "Manage roles, their trust policies and their permissions."),
         "user": ("sixfold_functions.iam.cli.users:app", "Manage users, their access keys and their policies."),
     },
+    state_files=(
+        "sixfold_functions.iam.development_issuer:KEY_FILE",
+        "sixfold_functions.root_key.replication:ZONE_STATE",
+    ),
 )

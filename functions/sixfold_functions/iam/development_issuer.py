@@ -18,10 +18,17 @@ from joserfc.jwk import ECKey
 
 from sixfold import errors
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 
 ALGORITHM = "ES256"
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,62}\Z")
 _RESERVED = {"iss", "sub", "aud", "iat", "exp", "nbf"}
+KEY_FILE = StateFile(
+    "identity/issuer-*.json",
+    dict[str, Any],
+    on_damage="refuse",
+    fix="delete it and the issuer, and run `sixfold issuer create-local`",
+)
 
 
 class LocalIssuerError(errors.UsageError):
@@ -50,7 +57,7 @@ def create(data_dir: Path, name: str) -> str:
     if not path.exists():
         key = ECKey.generate_key("P-256", {"kid": secrets.token_hex(8), "use": "sig", "alg": ALGORITHM}, private=True)
         private_files.make_directory(path.parent)
-        private_files.write_new(path, json.dumps(key.as_dict(private=True)).encode())
+        KEY_FILE.create(path, key.as_dict(private=True))
     return json.dumps({"keys": [_load(path).as_dict(private=False)]})
 
 
@@ -76,7 +83,7 @@ def create_token(
 
 def _load(path: Path) -> ECKey:
     try:
-        return ECKey.import_key(json.loads(path.read_text()))
+        return ECKey.import_key(KEY_FILE.verify(path))
     except FileNotFoundError as error:
         raise LocalIssuerError(
             f"there is no development issuer at {path}; create it with `sixfold issuer create-local`"

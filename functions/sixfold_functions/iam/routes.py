@@ -7,6 +7,7 @@ in AWS, the role must trust `ec2.amazonaws.com`. Every such request is recorded 
 from __future__ import annotations
 
 import datetime
+import functools
 import os
 import uuid
 from collections.abc import Sequence
@@ -31,9 +32,16 @@ from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsa
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
+from sixfold_functions.root_key.vault import open_vault
 
 SESSION_S_MAX = 3600
 """Maximum lifetime of the credentials; shorter if the role's own maximum is shorter."""
+
+
+async def _check_root_key(process: Process) -> None:
+    """Raises RootKeyError if the root key is damaged or sealed. No key, role or access key works then."""
+    vault = await process.resources.get(open_vault)
+    vault.get_session_keys()
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -46,6 +54,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     # now.
     gateway.on_start.append(sts.open)
     gateway.on_stop.append(sts.close)
+    gateway.health_checks.append(functools.partial(_check_root_key, gateway.process))
     gateway.aws.append(sts.service())
     gateway.aws.append(IamService(gateway.process).service())
     gateway.signers.append(AccessKeyResolver(gateway.process).sign)

@@ -22,4 +22,5 @@ capability = Capability(
     panels=("sixfold_functions.mysql.panels:panel",),
     commands="sixfold_functions.mysql.cli:app",
     formats=(Format(name="mysql.log", summary="Records and snapshots of databases", version=1),),
+    state_files=("sixfold_functions.mysql.backup.service:FIRST_START",),
 )

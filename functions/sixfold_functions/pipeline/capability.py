@@ -37,4 +37,13 @@ capability = Capability(
     panels=("sixfold_functions.pipeline.panels:panel",),
     commands="sixfold_functions.pipeline.cli.main:app",
     security_warning="sixfold_functions.pipeline.build.build_user:get_isolation_warning",
+    state_files=(
+        "sixfold_functions.pipeline.api.artifact_store:UPLOAD",
+        "sixfold_functions.pipeline.api.secret_files:JOBS_KEY",
+        "sixfold_functions.pipeline.api.secret_files:SECRETS",
+        "sixfold_functions.pipeline.build.builder:RESULT_FILE",
+        "sixfold_functions.pipeline.build.cache:SIZE_FILE",
+        "sixfold_functions.pipeline.build.logs:TESTS_FILE",
+        "sixfold_functions.pipeline.connections.connection:SECRETS",
+    ),
 )

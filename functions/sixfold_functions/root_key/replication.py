@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from sixfold import credentials, zones
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold_functions.root_key import root_key
 from sixfold_functions.root_key.file_format import KeySet, PlaintextHeader
 from sixfold_functions.root_key.seals.key_file import KeyFileSeal
@@ -68,6 +69,10 @@ class _ZoneState(msgspec.Struct, frozen=True):
     since_ms: int
 
 
+ZONE_STATE = StateFile("kms/zones/*", _ZoneState, on_damage="recreate")
+"""A zone whose file is damaged counts as having old keys, until its next request."""
+
+
 # In the home zone.
 
 
@@ -104,7 +109,7 @@ def build_reply(data_dir: Path, secret: bytes, body: bytes, now_ms: int) -> byte
         path = _get_zones_dir(data_dir) / request_body.zone
         if not path.exists() or _read_zone_state(data_dir, request_body.zone).fingerprint != request_body.fingerprint:
             private_files.make_directory(path.parent)
-            private_files.replace(path, msgspec.json.encode(_ZoneState(request_body.fingerprint, now_ms)))
+            ZONE_STATE.write(path, _ZoneState(request_body.fingerprint, now_ms))
     token = credentials.read_token(credentials.bootstrap(data_dir))
     plaintext = msgspec.json.encode(_Reply(root, document.clear, document.seal.kind, token))
     return _sign(secret, _REPLY + body, _SUITE.encrypt(plaintext, recipient, info=_REPLY))
@@ -115,8 +120,8 @@ def _get_zones_dir(data_dir: Path) -> Path:
 
 
 def _read_zone_state(data_dir: Path, zone: str) -> _ZoneState:
-    with contextlib.suppress(OSError, msgspec.MsgspecError):
-        return msgspec.json.decode((_get_zones_dir(data_dir) / zone).read_bytes(), type=_ZoneState)
+    with contextlib.suppress(OSError):
+        return ZONE_STATE.read(_get_zones_dir(data_dir) / zone) or _ZoneState("", 0)
     return _ZoneState("", 0)
 
 

@@ -47,4 +47,14 @@ capability = Capability(
     ),
     in_every_zone=True,
     home_only=("volume.storage", "volume.backup"),
+    state_files=(
+        "sixfold_functions.volume.backup.relocation:EPOCH",
+        "sixfold_functions.volume.backup.relocation:PENDING_MOVE",
+        "sixfold_functions.volume.backup.system:RESTORE_REQUEST",
+        "sixfold_functions.volume.settings:BACKUP_URLS",
+    ),
+    deep_checks={
+        "volumes": "sixfold_functions.volume.checks:check_nodes",
+        "volume-backups": "sixfold_functions.volume.checks:check_backups",
+    },
 )

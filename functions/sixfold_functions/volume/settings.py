@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from sixfold import errors
 from sixfold.files import object_store
+from sixfold.files.state_file import StateFile
 from sixfold_functions.volume.protocol import sequencer
 
 RETENTION_DAYS = 7
@@ -46,15 +47,18 @@ def get_default_directory(data_dir: Path) -> Path:
 
 
 _URLS = "volume/_backup-urls"
-"""File in the data directory with all places that were set for backups, one per line. The last one counts."""
+"""File in the data directory with all places that were set for backups. The last one counts."""
+BACKUP_URLS = StateFile(
+    _URLS,
+    list[str],
+    on_damage="refuse",
+    fix="delete it, and set the place of the backups again with `sixfold backup start`",
+)
 
 
 def list_backup_urls(data_dir: Path) -> list[str]:
     """Returns all backup URLs that were set for the volumes in `data_dir`. The last one is in use now."""
-    try:
-        configured = (data_dir / _URLS).read_text().splitlines()
-    except FileNotFoundError:
-        configured = []
+    configured = BACKUP_URLS.read(data_dir / _URLS) or []
     return [get_default_directory(data_dir).absolute().as_uri(), *configured]
 
 
@@ -62,8 +66,8 @@ def set_backup_url(data_dir: Path, url: str) -> None:
     """Stores `url` as the location to which the volumes in `data_dir` back up from now on. Raises StoreError."""
     urls = list_backup_urls(data_dir)
     if urls[-1] != url:
-        lines = [*(other_url for other_url in urls[1:] if other_url != url), url]
-        object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, "\n".join(lines).encode())
+        configured = [*(other_url for other_url in urls[1:] if other_url != url), url]
+        object_store.DirectoryStore(data_dir.absolute()).replace(_URLS, BACKUP_URLS.encode(configured))
 
 
 TICK_S = 0.05

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import socket
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -141,6 +141,16 @@ def measure_log(data_dir: Path) -> dict[str, int]:
     from sixfold.bus.embedded import storage
 
     return storage.measure(data_dir / "bus")
+
+
+def verify_log(data_dir: Path, on_progress: Callable[[int, int], None]) -> None:
+    """Reads the whole embedded log, and changes nothing. Raises BusError if it is damaged, and OSError.
+
+    `on_progress` gets the bytes that were read, and all bytes.
+    """
+    from sixfold.bus.embedded import storage
+
+    storage.verify(data_dir / "bus", on_progress, has_owner=log_has_owner(data_dir))
 
 
 def log_has_owner(data_dir: Path) -> bool:

@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.cli import base, functions, output, progress
+from sixfold.cli import base, deep_checks, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
 from sixfold.clock_guard import ClockGuard
 from sixfold.files import system_file
@@ -67,8 +67,8 @@ class _SkippedError(Exception):
     """A check cannot run. The message says why."""
 
 
-async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
-    """Runs all checks of `sixfold doctor`. `port` is where the gateway will listen.
+async def run_checks(settings: base.Settings, port: int, *, deep: bool = False) -> list[CheckResult]:
+    """Runs all checks of `sixfold doctor`. `port` is where the gateway will listen. `deep` reads all stored data.
 
     Raises UnknownNameError if the option `--only` names an unknown capability.
     """
@@ -93,14 +93,32 @@ async def run_checks(settings: base.Settings, port: int) -> list[CheckResult]:
         for installed_capability in catalog.capabilities:
             for name, reference in installed_capability.checks.items():
                 checks.setdefault(name, functools.partial(_run_capability_check, reference, settings.data_dir))
-        results = [await _run_check(name, check) for name, check in checks.items()]
+        if deep:
+            checks |= list_deep_checks(settings.data_dir, settings.bus_url, catalog)
+        results = [await run_check(name, check) for name, check in checks.items()]
         return [
             msgspec.structs.replace(result, usage=system.usage) if result.check == "stores" else result
             for result in results
         ]
 
 
-async def _run_check(name: str, check: Check) -> CheckResult:
+def list_deep_checks(data_dir: Path, bus_url: str, catalog: Catalog) -> dict[str, Check]:
+    """Returns the checks that `--deep` adds, by name."""
+    checks: dict[str, Check] = {
+        "state-files": functools.partial(deep_checks.check_state_files, data_dir, catalog),
+        "tokens": functools.partial(deep_checks.check_tokens, data_dir),
+        "artifacts": functools.partial(deep_checks.check_artifacts, data_dir),
+    }
+    if bus_url.startswith("embedded:"):
+        checks["log"] = functools.partial(deep_checks.check_log, data_dir)
+    for installed_capability in catalog.capabilities:
+        for name, reference in installed_capability.deep_checks.items():
+            checks.setdefault(name, functools.partial(_run_capability_check, reference, data_dir))
+    return checks
+
+
+async def run_check(name: str, check: Check) -> CheckResult:
+    """Runs one check. An error that it raises becomes a problem in the result."""
     problems: list[Problem] = []
     try:
         check_output = check()
@@ -408,6 +426,7 @@ async def doctor(
     all_stores: Annotated[
         bool, typer.Option("--stores", help="List all directories, topics and tables, not only large and growing ones.")
     ] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Also read all stored data, and verify its checksums.")] = False,
     only: base.OnlyOption = None,
 ) -> Result:
     """Find frequent faults of a set-up, and say how to fix each. Changes nothing, and needs no running system.
@@ -417,7 +436,7 @@ async def doctor(
     Example:  sixfold doctor --json
     """
     with Wait("running the checks"):
-        results = await run_checks(base.get_settings(ctx), port)
+        results = await run_checks(base.get_settings(ctx), port, deep=deep)
     has_fault = any(result.status == "fault" for result in results)
     return Result(results, Markup(_format_report(results, all_stores=all_stores)), exit_code=int(has_fault))
 

@@ -11,7 +11,6 @@ Name each declaration in `Capability.state_files`, or in `RUNTIME` below, so tha
 
 from __future__ import annotations
 
-import zlib
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Generic, Literal, TypeVar
@@ -19,14 +18,20 @@ from typing import Generic, Literal, TypeVar
 import msgspec
 
 from sixfold import errors
-from sixfold.files import private_files
+from sixfold.files import json_checksum, private_files
 
 T = TypeVar("T")
 
-RUNTIME: tuple[str, ...] = ("sixfold.clock_guard:FILE", "sixfold.tls.settings:CA_SECRET")
+RUNTIME: tuple[str, ...] = (
+    "sixfold.bus.kafka.state.store:FILE_STATE",
+    "sixfold.clock_guard:FILE",
+    "sixfold.credentials:RECORD",
+    "sixfold.state.journal:PARTITIONS",
+    "sixfold.supervisor.formats:STAMP",
+    "sixfold.supervisor.member_names:IDENTITY",
+    "sixfold.tls.settings:CA_SECRET",
+)
 """`module:attribute` of the runtime's own state files."""
-_HEADER = b'{"crc32":"%08x",'
-_HEADER_BYTES = len(_HEADER % 0)
 
 
 class DamagedFileError(errors.SixfoldError):
@@ -102,22 +107,18 @@ class StateFile(Generic[T]):
     def encode(self, value: T) -> bytes:
         """Returns the bytes of a file that contains `value`."""
         document = value if self._is_struct else {"value": value}
-        members = msgspec.json.encode(document).removeprefix(b"{") + b"\n"
-        if members == b"}\n":  # a struct that omits its defaults; JSON allows no comma before the brace
-            members = b'"value":null}\n'
-        return _HEADER % zlib.crc32(members) + members
+        return json_checksum.add(msgspec.json.encode(document))
 
     def decode(self, content: bytes, path: Path) -> T:
         """Returns the value in `content`, the bytes of the file at `path`. Raises DamagedFileError."""
-        members = content[_HEADER_BYTES:]
-        if not members:
-            raise DamagedFileError(path, f"it has {len(content)} bytes, expected a checksum and a value", self.fix)
-        if content[:_HEADER_BYTES] != _HEADER % zlib.crc32(members):
-            raise DamagedFileError(path, "its checksum does not match its content", self.fix)
+        try:
+            encoded = json_checksum.remove(content)
+        except ValueError as error:
+            raise DamagedFileError(path, str(error), self.fix) from None
         try:
             if self._is_struct:
-                return msgspec.json.decode(b"{" + members, type=self.value_type)
-            document = msgspec.json.decode(content, type=dict[str, msgspec.Raw])
+                return msgspec.json.decode(encoded, type=self.value_type)
+            document = msgspec.json.decode(encoded, type=dict[str, msgspec.Raw])
             return msgspec.json.decode(document["value"], type=self.value_type)
         except (msgspec.DecodeError, KeyError) as error:
             raise DamagedFileError(path, f"it has another format ({error})", self.fix) from error

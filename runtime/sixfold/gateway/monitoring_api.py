@@ -43,8 +43,8 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """The response of `/health`."""
 
     status: str
-    """`ok`; `degraded` if a process is not running or a function is unhealthy; `down` if the bus does not respond. An
-    unhealthy function and `down` give HTTP status 503. With several zones only `down` does: all gateways see the same
+    """`ok`; `degraded` if a process is not running, a function is unhealthy, or a service cannot work; `down` if the bus
+    does not respond. An unhealthy function and `down` give HTTP status 503. With several zones only `down` does: all gateways see the same
     functions, and a load balancer would drop them all."""
     bus: str
     """`up` or `down`."""
@@ -59,6 +59,8 @@ class VerboseHealth(msgspec.Struct, frozen=True, kw_only=True):
     bus: str
     processes: dict[str, str]
     functions: list[function_status.FunctionStatus]
+    problems: list[str]
+    """Why services cannot work."""
 
 
 class MonitoringApi:
@@ -67,6 +69,8 @@ class MonitoringApi:
     def __init__(self, gateway: Gateway, catalog: Catalog) -> None:
         self._process = gateway.process
         self._sources = gateway.sources
+        self._health_checks = gateway.health_checks
+        self._problems: list[str] = []
         self._requests: collections.Counter[tuple[str, int]] = collections.Counter()
         self._published: collections.Counter[str] = collections.Counter()
         self._monitor = FunctionMonitor(gateway.process, catalog)
@@ -117,7 +121,7 @@ class MonitoringApi:
         reported_health = msgspec.structs.replace(health, status=status)
         return Response(
             msgspec.json.encode(
-                VerboseHealth(**msgspec.structs.asdict(reported_health), functions=statuses)
+                VerboseHealth(**msgspec.structs.asdict(reported_health), functions=statuses, problems=self._problems)
                 if verbose
                 else reported_health
             ),
@@ -149,13 +153,23 @@ class MonitoringApi:
                 up, system = await asyncio.gather(self._is_bus_up(), self._fetch_system_status())
                 processes = {process.name: process.state for process in system.processes} if system else {}
                 are_all_running = all(state == "running" for state in processes.values())
+                self._problems = await self._find_problems()
                 health = Health(
-                    status="down" if not up else "ok" if are_all_running else "degraded",
+                    status="down" if not up else "ok" if are_all_running and not self._problems else "degraded",
                     bus="up" if up else "down",
                     processes=processes,
                 )
                 self._cached = (self._process.clock.monotonic(), health, system)
             return self._cached[1], self._cached[2]
+
+    async def _find_problems(self) -> list[str]:
+        problems = []
+        for check in self._health_checks:
+            try:
+                await check()
+            except (errors.SixfoldError, OSError) as error:
+                problems.append(str(error))
+        return problems
 
     async def _is_bus_up(self) -> bool:
         try:

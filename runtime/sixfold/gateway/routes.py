@@ -110,5 +110,7 @@ class Gateway:
     """Callbacks awaited for each authenticated signed request. See `on_start`."""
     authorizers: list[Callable[[Call], Authorizer]] = field(default_factory=list)
     """Checks of policies. The dashboard asks them what it may offer."""
+    health_checks: list[Callable[[], Awaitable[object]]] = field(default_factory=list)
+    """Quick checks that raise SixfoldError while work cannot succeed. `/health` then says `degraded`. See `on_start`."""
     sources: list[metrics.MetricSource] = field(default_factory=list)
     """Additional sources for `/metrics`. See `on_start`."""

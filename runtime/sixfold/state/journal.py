@@ -7,7 +7,6 @@ next process with the same name reads here which records were being handled.
 from __future__ import annotations
 
 import itertools
-import json
 import mmap
 import os
 import re
@@ -17,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from sixfold.bus.base import Record, TopicPartition
-from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 
 RUN = struct.Struct("<QIII")
 """A run of records in progress: first offset, number of consecutive offsets (0 marks the end), number of the partition,
@@ -27,6 +26,8 @@ RUNS_MAX = 64
 SLOT_BYTES = RUN.size * RUNS_MAX
 DIRECTORY = "handling"
 """Directory in the data directory."""
+PARTITIONS = StateFile(f"{DIRECTORY}/*.partitions", list[TopicPartition], on_damage="recreate")
+"""The partitions of a journal, in the order of their numbers. Without them, interrupted attempts are not counted."""
 
 
 class InFlightRecord(NamedTuple):
@@ -52,9 +53,7 @@ class Journal:
         name = re.sub(r"[^\w.-]", "_", f"{process}.{function}")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._names = directory / f"{name}.partitions"
-        self._partitions: list[TopicPartition] = []
-        if self._names.exists():
-            self._partitions = [TopicPartition(*pair) for pair in json.loads(self._names.read_text())]
+        self._partitions = PARTITIONS.read(self._names) or []
         descriptor = os.open(directory / f"{name}.journal", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             file_bytes = os.fstat(descriptor).st_size
@@ -88,7 +87,7 @@ class Journal:
         new_partitions = [partition for partition in partitions if partition not in self._partitions]
         if new_partitions:
             self._partitions += new_partitions
-            private_files.replace(self._names, json.dumps(self._partitions).encode())
+            PARTITIONS.write(self._names, self._partitions)
         return {partition: self._partitions.index(partition) for partition in partitions}
 
     def begin_one(self, slot: int, record: Record, partition_number: int, attempt: int) -> None:

@@ -20,15 +20,15 @@ import msgspec
 from sixfold import bus, capability, errors, topics
 from sixfold.capability import Format, FormatError
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
-from sixfold.files import private_files
+from sixfold.files import json_checksum, private_files, state_file
 from sixfold_events import DecodeError, avro, cloudevents
 
 FILE = "formats.json"
 LOG = Format(
-    name="bus.log", summary="The embedded log", version=2, path="bus", probe="sixfold.supervisor.formats:log_versions"
+    name="bus.log", summary="The embedded log", version=3, path="bus", probe="sixfold.supervisor.formats:log_versions"
 )
 RUNTIME = (
-    Format(name="layout", summary="Directories, credentials and other small files", version=2),
+    Format(name="layout", summary="Directories, credentials and other small files", version=3),
     LOG,
     Format(name="tables", summary="Rows of tables, timers and ids of handled events", version=2),
 )
@@ -49,6 +49,11 @@ class Stamp(msgspec.Struct, frozen=True, kw_only=True):
     formats: dict[str, int]
     schemas: list[int]
     """Ids of all frozen schemas of that version."""
+
+
+STAMP = state_file.StateFile(
+    FILE, Stamp, on_damage="refuse", fix="delete it if you know that no newer version has used the directory"
+)
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,13 +77,16 @@ def list_installed() -> tuple[Format, ...]:
 def read(data_dir: Path) -> Stamp | None:
     """Reads `formats.json`; None if no version has started in the directory. Raises FormatError or OSError."""
     try:
-        return msgspec.json.decode((data_dir / FILE).read_bytes(), type=Stamp)
+        content = (data_dir / FILE).read_bytes()
+        if content.startswith(json_checksum.PREFIX):
+            return STAMP.decode(content, data_dir / FILE)
+        return msgspec.json.decode(content, type=Stamp)  # of a version whose small files had no checksums
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise FormatError(
-            f"cannot read {data_dir / FILE}: {error}; delete it if you know that no newer version has used the directory"
-        ) from error
+        raise FormatError(f"cannot read {data_dir / FILE}: {error}; {STAMP.fix}") from error
+    except state_file.DamagedFileError as error:
+        raise FormatError(str(error)) from error
 
 
 def is_current(data_dir: Path) -> bool:
@@ -95,7 +103,7 @@ def record(data_dir: Path) -> None:
     if not is_current(data_dir):
         data_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
-            private_files.replace(data_dir / FILE, msgspec.json.encode(_build_stamp(read(data_dir))) + b"\n")
+            STAMP.write(data_dir / FILE, _build_stamp(read(data_dir)))
         except private_files.PrivateFileError as error:  # a full disk is a failure, not wrong usage
             raise errors.SixfoldError(str(error)) from error
 

@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 
-from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.files.state_file import StateFile
 
 DIRECTORY = "members"
-IDENTITY = "identity"
+IDENTITY = StateFile(f"{DIRECTORY}/identity", str, on_damage="recreate")
 NAME_MAX = 200
 """Maximum length of the first part of a member name. Kafka's `group.instance.id` has up to 249 letters, digits,
 dots, dashes and underscores."""
@@ -51,7 +51,4 @@ def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
 
 def _read_identity(members_dir: Path) -> str:
     """Returns the id of the data directory, from a file in the directory `members_dir`. Creates the id if there is none yet."""
-    path = members_dir / IDENTITY
-    if not path.exists():
-        private_files.write_new(path, uuid.uuid4().hex[:12].encode())
-    return path.read_text()
+    return IDENTITY.create(members_dir / "identity", uuid.uuid4().hex[:12])

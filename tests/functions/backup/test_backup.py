@@ -321,6 +321,30 @@ async def test_the_store_shows_no_secret_and_every_damaged_object_is_noticed(sys
         system.open_backup("not the right passphrase")
 
 
+@pytest.mark.parametrize(("points", "damaged"), [(1, 1), (3, 1), (4, 2)])
+async def test_the_backup_continues_after_damaged_newest_points(system: System, points: int, damaged: int) -> None:
+    for number in range(points):
+        system.write(f"app/{number}", b"before")
+        await system.step()
+    for path in system.objects("points")[-damaged:]:
+        flip(path)
+    for number in range(2):
+        await system.restart()
+        system.write(f"app/{number}", b"after")
+        await system.step()
+    backup = system.open_backup()
+    assert backup.archive.find_oldest_needed_base(backup.newest, 0) == backup.newest.first
+    assert await content(await system.run_restore()) == await content(system.data_dir)
+
+
+async def test_a_damaged_point_of_another_system_is_not_taken_over(system: System) -> None:
+    await system.step()
+    newest = system.objects("points")[-1]
+    newest.with_name(f"{int(newest.name) + 1:012d}").write_bytes(b"damaged")
+    await system.restart()
+    assert not await system.backup.step()
+
+
 async def test_a_destroyed_domain_key_leaves_the_store_and_old_seconds_get_the_keys_that_remain(system: System) -> None:
     await system.bus.publish([NewRecord(KEYS.name, b"under epoch 1", key=b"kept")])
     then_ms = await system.step()

@@ -99,13 +99,6 @@ def test_a_read_only_directory_does_not_block_the_next_install(user: str) -> Non
     assert users.run_as(user, install_twice) == "srv/web/b"
 
 
-def test_a_torn_last_line_of_the_manifest_is_not_followed(directory: StateDirectory) -> None:
-    write_files(directory.root / "srv", {"web": "somebody's", "old": "ours"})
-    directory.cleanup_manifest(GROUP).write_text("/srv/old\n/srv/web")
-    installer.undo(directory, GROUP)
-    assert tree(directory) == {"srv", "srv/web"}
-
-
 @pytest.mark.parametrize(
     ("behavior", "content", "after_next"), [("OVERWRITE", "a", None), ("RETAIN", "somebody's", "somebody's")]
 )

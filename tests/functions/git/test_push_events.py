@@ -108,6 +108,23 @@ async def test_an_event_published_twice_has_one_id(
     assert sorted(events[1:3]) == sorted(events[3:5])
 
 
+async def test_damaged_files_delete_no_branch_and_stop_no_other_one(
+    git: Git, directory: Path, web: Path, bus: Bus, repositories: GitRepositories
+) -> None:
+    await git("push", "--quiet", "origin", "main", "main:emptied", "main:lost", cwd=directory)
+    await git.commit(directory, "file", "1\n")
+    await git("push", "--quiet", "origin", "main", cwd=directory)
+    event_publisher = PushEventPublisher(repositories, bus, SystemClock())
+    assert await event_publisher.sweep() == 0
+    (web / "refs" / "heads" / "emptied").write_bytes(b"")
+    (web / "refs" / "heads" / "lost").unlink()
+    assert await event_publisher.sweep() == 0
+    (web / "sixfold" / "published.json").write_bytes(b"damaged")
+    assert (await event_publisher.sweep(), await event_publisher.sweep()) == (1, 0)
+    events = await wait_for_events(bus, 5)
+    assert events[4] == events[3], "only the last update is published again"
+
+
 async def test_a_reflog_that_lost_its_end_repeats_no_event(
     git: Git, web: Path, bus: Bus, repositories: GitRepositories
 ) -> None:

@@ -347,11 +347,11 @@ async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path
         await principals.call(team.iam.upload_ssh_public_key, UserName="ann", SSHPublicKeyBody=body)
         announcement = ssh_access.get_ssh_directory(team.system.data_dir) / "server.json"
         await eventually(announcement.exists, "the server listens")
-    first = json.loads(announcement.read_text())
+    first = ssh_access.ANNOUNCEMENT.verify(announcement)
     announcement.unlink()
     async with start_team(tmp_path) as team:
         await eventually(announcement.exists, "the server listens again")
         await team.repositories.create("web")
-        second = json.loads(announcement.read_text())
+        second = ssh_access.ANNOUNCEMENT.verify(announcement)
         assert second["host_key"] == first["host_key"]
         assert (await team.run_command("clone-url", "web", "--ssh"))["clone_url"] == f"{second['url']}/git/web"

@@ -133,7 +133,7 @@ CASES = [
     (open_token, "data-directory", "fault", "lets other users read it", "chmod 600"),
     (unfinished_restore, "data-directory", "fault", "has not finished", "sixfold restore"),
     (newer_version, "formats", "fault", "Sixfold 9.0 has used tables in format 7", "use that version"),
-    (damaged_log, "bus", "fault", "cannot read the log", "restore it from a copy"),
+    (damaged_log, "bus", "fault", "is damaged", "sixfold restore"),
     (topic_without_compaction, "topics", "fault", "cleanup is delete, expected compact", "topics apply"),
     (topic_with_other_partitions, "topics", "fault", "partitions is 7, expected 6", "cannot be removed"),
     (join_of_unequal_topics, "topics", "fault", "order.paid has 4, order.placed has 6", "the same number"),

@@ -18,7 +18,9 @@ from tests.runtime.cli.commands import Sixfold, eventually, protect_root_key, re
 from tests.support import disks
 
 from sixfold import bus
+from sixfold.bus.embedded import integrity
 from sixfold.supervisor import formats
+from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.volume.storage import frames
 
 FOREIGN_ID = 12345
@@ -51,7 +53,8 @@ def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def directory(template_dir: Path, sixfold: Sixfold) -> Path:
     """A copy of it, with the store of its backup inside."""
     shutil.copytree(template_dir, sixfold.data_dir)
-    edit_json(sixfold.data_dir / "backup" / "settings.json", url=(sixfold.data_dir / "store").as_uri())
+    stored = backup_settings.SETTINGS.verify(sixfold.data_dir / "backup" / "settings.json")
+    backup_settings.write(sixfold.data_dir, msgspec.structs.replace(stored, url=(sixfold.data_dir / "store").as_uri()))
     return sixfold.data_dir
 
 
@@ -60,7 +63,9 @@ def edit_json(path: Path, **fields: Any) -> None:
 
 
 def sql(data_dir: Path, statement: str, *values: Any) -> Any:
-    with contextlib.closing(apsw.Connection(str(data_dir / "bus" / "log.sqlite"))) as connection:
+    with contextlib.closing(
+        apsw.Connection(str(data_dir / "bus" / "log.sqlite"), vfs=integrity.load_vfs())
+    ) as connection:
         return connection.execute(statement, values).get
 
 
@@ -92,8 +97,8 @@ def newer_log_after_a_crash(sixfold: Sixfold) -> None:
     path = sixfold.data_dir / "bus" / "log.sqlite"
     with contextlib.closing(apsw.Connection(str(path))) as connection:
         connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
-        connection.execute("PRAGMA locking_mode=EXCLUSIVE; PRAGMA user_version = 3").fetchall()
-    assert path.read_bytes()[63] == 2
+        connection.execute("PRAGMA locking_mode=EXCLUSIVE; PRAGMA user_version = 4").fetchall()
+    assert path.read_bytes()[63] == 3
 
 
 def topic_with(**settings: Any) -> Callable[[Sixfold], None]:
@@ -145,10 +150,10 @@ def replaced(pattern: str, old: bytes, new: bytes) -> Callable[[Sixfold], None]:
 
 CASES = [
     (newer_tables, "tables", "Sixfold 9.0 has used tables in format 3, expected 2"),
-    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 2"),
-    (log_of_format(3), "bus.log", "has format 3, expected 2; use a newer version"),
-    (log_of_format(1), "bus.log", "has format 1, expected 2; use an older version"),
-    (newer_log_after_a_crash, "bus.log", "has format 3"),
+    (lambda sixfold: write_stamp(sixfold.data_dir, layout=0), "layout", "format 0, expected 3"),
+    (log_of_format(4), "bus.log", "has format 4, expected 3; use a newer version"),
+    (log_of_format(1), "bus.log", "has format 1, expected 3; use an older version"),
+    (newer_log_after_a_crash, "bus.log", "has format 4"),
     (topic_with(cleanup="tiered"), "bus.topics", "'tiered'"),
     (topic_with(encrypted=True), "bus.topics", "the setting encrypted"),
     (topic_with(partitions=99), "bus.topics", "exists with 99 partitions"),

@@ -29,6 +29,7 @@ from typing import Any, Protocol
 
 from sixfold import platform
 from sixfold.backoff import EQUAL_JITTER, Backoff
+from sixfold.files import json_checksum
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -119,7 +120,7 @@ class Journal:
 def _read_journal(path: str) -> Document:
     try:
         with open(path, "rb") as file:
-            return dict(json.load(file))
+            return dict(json.loads(json_checksum.remove(file.read()))["value"])
     except FileNotFoundError:
         return {}
 
@@ -127,7 +128,7 @@ def _read_journal(path: str) -> Document:
 def _write_journal(path: str, document: Document) -> None:
     """Replaces a private file atomically and durably: after a crash it has either the old or the new content."""
     with open(os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(json.dumps(document).encode())
+        file.write(json_checksum.add(json.dumps({"value": document}).encode()))
         file.flush()
         platform.sync_file(file.fileno())
     os.replace(f"{path}.new", path)

@@ -24,7 +24,12 @@ import msgspec
 
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
-from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, open_pinned
+from sixfold_functions.deploy.agent.state_directory import (
+    CLEANUP_MANIFEST,
+    OutsideRootError,
+    StateDirectory,
+    open_pinned,
+)
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
 from sixfold_functions.policy import wildcards
 
@@ -224,9 +229,7 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
     undo(directory, group_id)
     plan = build_plan(spec, archive, directory.on_instance)
     private_files.replace(directory.plan(group_id), msgspec.json.encode(plan))
-    private_files.replace(
-        directory.cleanup_manifest(group_id), "".join(f"{path}\n" for path in plan.created_paths).encode()
-    )
+    CLEANUP_MANIFEST.write(directory.cleanup_manifest(group_id), list(plan.created_paths))
     for instruction in plan.instructions:
         _execute(directory, archive, instruction)
     return plan
@@ -238,12 +241,10 @@ def undo(directory: StateDirectory, group_id: str) -> None:
     Keeps directories that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
     """
     manifest = directory.cleanup_manifest(group_id)
-    try:
-        text = manifest.read_text()
-    except FileNotFoundError:
+    paths = CLEANUP_MANIFEST.read(manifest)
+    if paths is None:
         return
-    # A last line without a newline is from an interrupted write; its path was not created.
-    real_paths = [directory.root / path.lstrip("/") for path in text.split("\n")[:-1] if path]
+    real_paths = [directory.root / path.lstrip("/") for path in paths if path]
     # If a directory is missing, or a script has replaced it by a link that leads out, there is nothing to remove.
     ignore_missing = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
     for real_path in real_paths:  # the AppSpec's permissions may have closed a directory to the agent

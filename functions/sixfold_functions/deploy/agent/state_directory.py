@@ -16,10 +16,27 @@ from pathlib import Path
 
 from sixfold import platform
 from sixfold.errors import SixfoldError
-from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 
 REVISIONS_MAX = 5
 """Number of revisions kept per group; the same as in CodeDeploy's agent (`max_revisions`)."""
+LAST_INSTALL = StateFile(
+    "deploy/instances/*/instructions/*_last_successful_install",
+    str,
+    on_damage="refuse",
+    fix="stop the application by hand and delete the file; the next deployment then runs no ApplicationStop",
+)
+CLEANUP_MANIFEST = StateFile(
+    "deploy/instances/*/instructions/*-cleanup",
+    list[str],
+    on_damage="refuse",
+    fix="delete it and the files of the last revision, and deploy again",
+)
+
+_JOURNAL_FIX = "delete journal.json and handled.json"
+HANDLED = StateFile("deploy/instances/*/handled.json", dict[str, int], on_damage="refuse", fix=_JOURNAL_FIX)
+JOURNAL = StateFile("deploy/instances/*/journal.json", dict[str, object], on_damage="refuse", fix=_JOURNAL_FIX)
+"""The files of `agent.Journal`, which reads and writes the same format with the standard library."""
 
 
 class OutsideRootError(SixfoldError):
@@ -90,15 +107,14 @@ class StateDirectory:
 
     def find_last_install(self, group_id: str) -> Path | None:
         """Returns the revision directory of the last successful Install, or None."""
-        try:
-            deployment_id = (self._instructions / f"{group_id}_last_successful_install").read_text()
-        except FileNotFoundError:
+        deployment_id = LAST_INSTALL.read(self._instructions / f"{group_id}_last_successful_install")
+        if deployment_id is None:
             return None
         directory = self.revision(group_id, deployment_id)
         return directory if (directory / "archive").is_dir() else None
 
     def set_last_install(self, group_id: str, deployment_id: str) -> None:
-        private_files.replace(self._instructions / f"{group_id}_last_successful_install", deployment_id.encode())
+        LAST_INSTALL.write(self._instructions / f"{group_id}_last_successful_install", deployment_id)
 
     def on_instance(self, path: str) -> Path:
         """Converts an absolute `path` on the instance to the real path below the directory that is the instance's root.

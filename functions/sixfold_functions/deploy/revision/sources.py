@@ -25,6 +25,7 @@ from sixfold.errors import TemporaryError, UsageError
 from sixfold.files import content_store, private_files, yaml_document
 from sixfold.files.archive import ArchiveError, convert
 from sixfold.files.content_store import Owner
+from sixfold.files.state_file import StateFile
 from sixfold_events.types.deploy import DeploymentSpec
 from sixfold_functions.deploy import owners
 from sixfold_functions.deploy.plan import PlanError
@@ -57,6 +58,12 @@ _OWNER, _REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}", r"(?!\.\.?\Z)[A-Za-z0-9
 _TOKEN_NAME = re.compile(rf"{_OWNER}(/{_REPOSITORY})?")
 _TOKEN = re.compile(r"[!-~]{1,1024}")
 _Word = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,1024}\Z")]
+TOKEN_FILE = StateFile(
+    "deploy/github-tokens/*.token",
+    str,
+    on_damage="refuse",
+    fix="store the token again with `sixfold deploy github-token`",
+)
 
 
 class _S3Location(msgspec.Struct, frozen=True, rename="camel"):
@@ -311,7 +318,7 @@ def store_token(data_dir: Path, name: str, token: str) -> None:
     path = _get_token_path(data_dir, name)
     private_files.make_directory(path.parent.parent)
     private_files.make_directory(path.parent)
-    private_files.replace(path, token.strip().encode(), wipe=True)
+    TOKEN_FILE.write(path, token.strip(), wipe=True)
 
 
 def list_token_names(data_dir: Path) -> list[str]:
@@ -332,7 +339,7 @@ def delete_token(data_dir: Path, name: str) -> None:
 def _find_token(data_dir: Path, repository: str) -> str:
     """Returns the stored GitHub token for `repository`, or else for its owner; empty if there is neither."""
     paths = (_get_token_path(data_dir, name) for name in (repository, repository.partition("/")[0]))
-    return next((path.read_text() for path in paths if path.exists()), "")
+    return next(filter(None, map(TOKEN_FILE.read, paths)), "")
 
 
 def _get_token_directory(data_dir: Path) -> Path:

@@ -53,10 +53,7 @@ def _read_dates(repository: Repository) -> tuple[float, float]:
 
 def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Result:
     name, (created_s, changed_s) = repository.name, _read_dates(repository)
-    try:
-        ssh = ssh_access.read_announcement(request.process.data_dir)
-    except FileNotFoundError:  # the SSH server starts with the first key
-        ssh = None
+    ssh = ssh_access.read_announcement(request.process.data_dir)
     return {
         "accountId": account.ACCOUNT,
         "repositoryId": repository.id,

@@ -32,6 +32,7 @@ from sixfold_functions.git.review.entries import (
     TemplateAssociation,
 )
 from sixfold_functions.git.storage import packing
+from sixfold_functions.git.storage.repositories import require_deleted
 
 _REFLOG_TAIL_BYTES = 4096
 
@@ -64,7 +65,7 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
     """Updates an open pull request with the current commits of its two branches. Does not store it.
 
     If the source has moved, the pull request gets a new revision without approvals. It is closed if one of its branches
-    was deleted, or if the destination now contains the source's commits.
+    was deleted, or if the destination now contains the source's commits. Raises DamagedFileError.
     """
     if not pull.is_open:
         return
@@ -73,6 +74,9 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
     )
     if (source, destination) == (pull.source_commit, pull.destination_commit):
         return
+    for ref, commit in ((pull.source_ref, source), (pull.destination_ref, destination)):
+        if commit is None:
+            require_deleted(repositories.path(pull.repository), ref)
     if destination is None:
         pull.close(Actor(""), now_s)
         return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import heapq
 import itertools
 import os
@@ -17,13 +18,14 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
-from dulwich.errors import NotTreeError, RefFormatError
+from dulwich.errors import NotTreeError, PackedRefsException, RefFormatError
 from dulwich.objects import Blob, Commit, ObjectID, Tag, Tree
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 from dulwich.repo import Repo
 
 from sixfold import errors, platform
 from sixfold.files import content_store, private_files, system_file
+from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.tls import settings as tls_settings
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
@@ -51,6 +53,15 @@ _PART_BYTES_MAX = 250
 """Maximum length of a part of a ref's name. It is a file name, to which git adds `.lock`."""
 _DATE_S_MAX = 253_402_300_799
 """The end of the year 9999. Git accepts later dates, but `datetime` does not."""
+PUBLISHED_FILE = "sixfold/published.json"
+REPOSITORY_FIX = "restore the repository from a backup, or push it again from a clone into a new repository"
+HEAD_FIX = "write the line `ref: refs/heads/BRANCH` into it, with the default branch"
+REPOSITORY_ID = StateFile(
+    "git/*.git/sixfold/id",
+    str,
+    on_damage="refuse",
+    fix="restore it from a backup, or delete it and published.json for a new id without protections and pull requests",
+)
 
 
 class CommitInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +88,8 @@ class GitRepositories:
         """Returns the directory of a repository. Raises RepositoryNameError or RepositoryNotFoundError."""
         path = self._get_path(name)
         if not (path / "HEAD").is_file():
+            if (path / "sixfold" / "id").exists() and not (path / "HEAD").exists():
+                raise DamagedFileError(path / "HEAD", "it is missing", HEAD_FIX)
             raise _not_found_error(name)
         return path
 
@@ -130,30 +143,42 @@ class GitRepositories:
         )
 
     def get_id(self, name: str) -> RepositoryId:
-        """Returns the UUID of a repository. A rename keeps it; a new repository with the same name has another one."""
-        file = self.path(name) / "sixfold" / "id"
+        """Returns the UUID of a repository. A rename keeps it; a new repository with the same name has another one.
+
+        Raises DamagedFileError.
+        """
+        path = self.path(name)
+        file = path / "sixfold" / "id"
+        repository_id = REPOSITORY_ID.read(file)
+        if repository_id is not None:
+            return RepositoryId(repository_id)
+        if (path / PUBLISHED_FILE).exists() and not file.exists():
+            raise DamagedFileError(file, "it is missing", REPOSITORY_ID.fix)
         try:
-            return RepositoryId(file.read_text())
-        except FileNotFoundError:  # a user has copied a bare repository into the data directory
-            try:
-                _assign_id(file.parent.parent)
-                return RepositoryId(file.read_text())
-            except FileNotFoundError:
-                raise _not_found_error(name) from None
+            return RepositoryId(_assign_id(path))  # a user has copied a bare repository into the data directory
+        except FileNotFoundError:
+            raise _not_found_error(name) from None
 
     def find_name(self, repository_id: RepositoryId, last_name: str) -> str:
         """Returns the current name of a repository; empty if it was deleted. `last_name` is tried first.
 
-        If the id is empty, as in events of earlier versions, the result is `last_name`.
+        If the id is empty, as in events of earlier versions, the result is `last_name`. Raises DamagedFileError if it
+        may be a repository whose id is damaged.
         """
         if not repository_id or self._has_id(last_name, repository_id):
             return last_name
         names: list[str] = []
+        damage: DamagedFileError | None = None
         while names != (current_names := self.names()):  # a rename during the search changes the list
             names = current_names
             for name in names:
-                if self._has_id(name, repository_id):
-                    return name
+                try:
+                    if self._has_id(name, repository_id):
+                        return name
+                except DamagedFileError as error:
+                    damage = error
+        if damage is not None:
+            raise damage
         return ""
 
     def _has_id(self, name: str, repository_id: RepositoryId) -> bool:
@@ -377,15 +402,61 @@ def is_ref_name(ref: str) -> bool:
 
 
 def read_refs(path: Path, refs: Iterable[str]) -> dict[str, str]:
-    """Maps each ref in `refs` to its object id in the repository at `path`, without running git. Omits missing refs."""
+    """Maps each ref in `refs` to its object id in the repository at `path`, without running git.
+
+    Omits missing refs. Raises DamagedFileError if a ref exists but cannot be read.
+    """
     container = DiskRefsContainer(os.fsencode(path))
     oids = {}
     for ref in filter(is_ref_name, refs):
         # The loose ref first: `git pack-refs` writes the packed one before it deletes the loose one.
-        value = container.read_loose_ref(_encode_ref(ref)) or container.get_packed_refs().get(_encode_ref(ref))
-        if value and len(value) == 40:
-            oids[ref] = value.decode()
+        value = _read_loose_ref(path, ref) or _read_packed_ref(container, path, ref)
+        if value is not None and not value.startswith("ref: "):
+            oids[ref] = value
     return oids
+
+
+def _read_loose_ref(path: Path, ref: str) -> str | None:
+    """Returns the content of a ref's own file. dulwich would treat an empty or unreadable file as a missing one."""
+    try:
+        content = (path / ref).read_bytes().decode(errors="replace").strip()
+    except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+        return None
+    except OSError as error:
+        if error.errno == errno.ENAMETOOLONG:
+            return None
+        raise
+    if not (OID.fullmatch(content) or content.startswith("ref: refs/")):
+        raise damaged_ref_error(path, ref, f"expected an object id, found {content[:50]!r}")
+    return content
+
+
+def _read_packed_ref(container: DiskRefsContainer, path: Path, ref: str) -> str | None:
+    file = path / "packed-refs"
+    try:
+        if not file.stat().st_size:  # git always writes a header
+            raise DamagedFileError(file, "it is empty", REPOSITORY_FIX)
+        value = container.get_packed_refs().get(_encode_ref(ref))
+    except FileNotFoundError:
+        return None
+    except PackedRefsException as error:
+        raise DamagedFileError(file, str(error), REPOSITORY_FIX) from error
+    return None if value is None else value.decode()
+
+
+def require_deleted(path: Path, ref: str) -> None:
+    """Raises DamagedFileError unless git has deleted `ref`, which existed and is missing now.
+
+    Git deletes the reflog before the ref. So a ref that has only a reflog was lost.
+    """
+    if (path / "logs" / ref).is_file():
+        raise damaged_ref_error(path, ref, "it is missing, also in packed-refs, but its reflog exists")
+
+
+def damaged_ref_error(path: Path, ref: str, reason: str) -> DamagedFileError:
+    """Creates the error for a damaged ref of the repository at `path`."""
+    fix = f"write the right commit id into it: usually the second word of the last line of {path / 'logs' / ref}"
+    return DamagedFileError(path / ref, reason, fix)
 
 
 def _encode_ref(ref: str) -> Ref:
@@ -402,9 +473,9 @@ def _require_commit_id(commit: str) -> str:
     return commit
 
 
-def _assign_id(path: Path) -> None:
+def _assign_id(path: Path) -> str:
     (path / "sixfold").mkdir(mode=0o700, exist_ok=True)
-    private_files.write_new(path / "sixfold" / "id", str(uuid.uuid4()).encode())
+    return REPOSITORY_ID.create(path / "sixfold" / "id", str(uuid.uuid4()))
 
 
 def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:

@@ -16,7 +16,7 @@ from starlette.types import Scope
 
 from sixfold import credentials
 from sixfold.credentials import Principal
-from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold.gateway.routes import Signer
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
@@ -25,6 +25,7 @@ TOKEN_TTL_S = 900
 _USER = "ssh-key/"
 _TOKEN = re.compile(r"(\d{1,12})\.[0-9a-f]{64}", re.ASCII)
 _LFS_PATH = re.compile(r"/git/([^/]+)\.git/info/lfs/.+")
+ANNOUNCEMENT = StateFile("git/.ssh/server.json", dict[str, str], on_damage="recreate")
 
 
 def get_ssh_directory(data_dir: Path) -> Path:
@@ -38,13 +39,12 @@ def get_host_key_file(data_dir: Path) -> Path:
 
 def announce(data_dir: Path, *, url: str, host_key: str) -> None:
     """Writes the SSH server's URL and public host key to the data directory, where other gateways read them."""
-    private_files.replace(
-        get_ssh_directory(data_dir) / "server.json", msgspec.json.encode({"url": url, "host_key": host_key})
-    )
+    ANNOUNCEMENT.write(get_ssh_directory(data_dir) / "server.json", {"url": url, "host_key": host_key})
 
 
-def read_announcement(data_dir: Path) -> dict[str, str]:
-    return msgspec.json.decode((get_ssh_directory(data_dir) / "server.json").read_bytes(), type=dict[str, str])
+def read_announcement(data_dir: Path) -> dict[str, str] | None:
+    """Returns the SSH server's URL and public host key; None before the server's start."""
+    return ANNOUNCEMENT.read(get_ssh_directory(data_dir) / "server.json")
 
 
 async def read_iam_directory(process: Process) -> iam.Directory:

@@ -9,6 +9,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseBackupChecked, DatabaseDefined
 from sixfold_functions.mysql import topics
@@ -18,6 +19,7 @@ RETRY_S = 600
 """A check that failed is repeated after at most this time."""
 IDLE_MS = 24 * 3_600_000
 """A backup without new transactions is checked at this interval, because objects in a store can be lost too."""
+FIRST_START = StateFile("mysql/*/backup-started", int, on_damage="recreate")
 
 
 async def run(process: Process) -> None:
@@ -62,8 +64,7 @@ def _read_first_start_ms(process: Process, database: DatabaseDefined) -> int:
     """
     directory = topics.get_database_directory(process.data_dir, database.name)
     private_files.make_directory(directory)
-    private_files.write_new(directory / "backup-started", b"%d" % clocks.now_ms(process.clock))
-    return int((directory / "backup-started").read_bytes())
+    return FIRST_START.create(directory / "backup-started", clocks.now_ms(process.clock))
 
 
 async def _check(process: Process, database: DatabaseDefined, last_check: DatabaseBackupChecked | None) -> None:

@@ -24,6 +24,7 @@ from starlette.responses import FileResponse, Response
 from sixfold import errors
 from sixfold.files import private_files
 from sixfold.files.content_store import Owner
+from sixfold.files.state_file import StateFile
 from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -49,6 +50,8 @@ _WRITES = (
 )
 """Method and query of PutObject, and of the calls that start, continue, complete and abort a multipart upload."""
 _PART = re.compile(rb"<PartNumber>\s*([0-9]{1,5})\s*</PartNumber>")
+UPLOAD = StateFile("pipeline/uploads/*/*", str, on_damage="refuse", fix="delete it, and retry the stage")
+"""The digest of an artifact that a job worker has uploaded."""
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -84,7 +87,7 @@ def build_artifact_key(run: Run, artifact: str) -> str:
 def read_uploaded_digest(process: Process, run: Run, artifact: str) -> str:
     """Returns the digest of the output `artifact` of a job; empty if the job worker has not uploaded it."""
     path = _get_uploads_directory(process) / build_artifact_key(run, artifact)
-    return path.read_text() if path.exists() else ""
+    return UPLOAD.read(path) or ""
 
 
 async def clean_up(process: Process) -> None:
@@ -205,7 +208,7 @@ class _ArtifactStore:
         return response
 
     async def _store_digest(self, target: Path, digest: str) -> None:
-        await asyncio.to_thread(private_files.replace, target, digest.encode())
+        await asyncio.to_thread(UPLOAD.write, target, digest)
 
 
 def _put_part(directory: Path, number: str, body: bytes) -> None:

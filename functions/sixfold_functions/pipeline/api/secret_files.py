@@ -5,17 +5,25 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import hmac
-import json
 import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
 from sixfold import credentials
 from sixfold.files import private_files
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 
 MASK = "****"
 """Replaces a secret in responses and topics. If a caller sends it back, the stored value is kept."""
+SECRETS = StateFile(
+    f"{credentials.DIRECTORY}/pipelines/*[0-9a-f]",
+    dict[str, str],
+    on_damage="refuse",
+    fix="restore it from a backup, or delete it and set the secrets of its pipeline or webhook again",
+)
+JOBS_KEY = StateFile(f"{credentials.DIRECTORY}/pipelines/jobs.key", bytes, on_damage="recreate")
+"""With a new key, the credentials of running jobs are rejected."""
 
 
 def _get_path(process: Process, owner: str) -> Path:
@@ -25,10 +33,7 @@ def _get_path(process: Process, owner: str) -> Path:
 
 def read(process: Process, owner: str) -> dict[str, str]:
     """Returns the secrets of a pipeline or a webhook, by name."""
-    try:
-        return dict(json.loads(_get_path(process, owner).read_bytes()))
-    except FileNotFoundError:
-        return {}
+    return SECRETS.read(_get_path(process, owner)) or {}
 
 
 async def write(process: Process, owner: str, values: Mapping[str, str]) -> None:
@@ -36,7 +41,7 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
     path = _get_path(process, owner)
     if values:
         private_files.make_directory(path.parent)
-        await asyncio.to_thread(private_files.replace, path, json.dumps(values).encode())
+        await asyncio.to_thread(SECRETS.write, path, dict(values))
     else:
         path.unlink(missing_ok=True)
 
@@ -44,8 +49,7 @@ async def write(process: Process, owner: str, values: Mapping[str, str]) -> None
 def _open_key(process: Process) -> bytes:
     path = _get_path(process, "").with_name("jobs.key")
     private_files.make_directory(path.parent)
-    private_files.write_new(path, secrets.token_bytes(32))
-    return path.read_bytes()
+    return JOBS_KEY.create(path, secrets.token_bytes(32))
 
 
 async def derive(process: Process, *parts: str) -> str:

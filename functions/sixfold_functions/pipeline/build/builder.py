@@ -23,6 +23,8 @@ from sixfold import errors, platform
 from sixfold.bus.base import BusError
 from sixfold.files import archive, yaml_document
 from sixfold.files.lock import FileLock
+from sixfold.files.private_files import PrivateFileError
+from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
@@ -42,7 +44,7 @@ from sixfold_functions.pipeline.build import (
 from sixfold_functions.pipeline.build.artifacts import Selection
 from sixfold_functions.pipeline.build.buildspec import Buildspec, Phase
 from sixfold_functions.pipeline.build.cache import Cache
-from sixfold_functions.pipeline.build.logs import BuildLog
+from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
 
@@ -60,6 +62,8 @@ _TIME_LIMIT = "TimeLimitExceeded"
 _ARTIFACT = "artifact.tar.gz"
 """Name of a packed artifact until it is in the object store. It is outside the files that a build can change."""
 T = TypeVar("T")
+RESULT_FILE = StateFile(f"pipeline/builds/*/{directories.RESULT}", ActionReported, on_damage="recreate")
+"""A build whose result is damaged counts as interrupted."""
 
 
 class BuildError(errors.SixfoldError):
@@ -112,8 +116,8 @@ class Build:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         # After a rebalance, another process may still be stopping the same build.
         async with FileLock(directory / directories.LOCK).hold(self._process.clock):
-            with contextlib.suppress(FileNotFoundError):
-                return msgspec.json.decode((directory / directories.RESULT).read_bytes(), type=ActionReported)
+            if (stored_report := RESULT_FILE.read(directory / directories.RESULT)) is not None:
+                return stored_report
             with (directory / directories.STARTS).open("ab") as file:
                 file.write(b".")
                 starts = file.tell()
@@ -132,9 +136,7 @@ class Build:
                     raise
                 finally:
                     await directories.run_in_thread(self._remove_files)
-            await directories.run_in_thread(
-                directories.write, directory / directories.RESULT, msgspec.json.encode(report)
-            )
+            await directories.run_in_thread(RESULT_FILE.write, directory / directories.RESULT, report)
             return report
 
     async def clear(self) -> None:
@@ -493,12 +495,12 @@ class Build:
             )
             names_by_path = {path: name for name, path in itertools.islice(selected_files, reports.FILES_MAX + 1)}
             tests = reports.read(((name, path) for path, name in names_by_path.items()), self._log.redact)
-        except (artifacts.ArtifactError, archive.PackError, OSError, RecursionError) as error:
+        except (artifacts.ArtifactError, archive.PackError, PrivateFileError, OSError, RecursionError) as error:
             errors.raise_if_transient(error)
             return str(error)
         if not names_by_path:
             return f"no file matches {', '.join(pattern for selection in selections for pattern in selection.files)}"
-        directories.write(self._directory / directories.TESTS, msgspec.json.encode(tests))
+        TESTS_FILE.write(self._directory / directories.TESTS, tests)
         return tests
 
     async def _pack(self, name: str, selection: Selection) -> Artifact:

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.files.private_files import PrivateFileError
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_functions.git.client import GitError, GitRepositories
 from sixfold_functions.pipeline.build import directories
@@ -26,6 +28,8 @@ TOTAL_BYTES_MAX = 16 << 30
 CACHES_MAX = 500
 """Beyond this total size or number, the caches that were not used for the longest time are deleted."""
 _SIZE = "size"
+SIZE_FILE = StateFile(f"pipeline/caches/*/{_SIZE}", int, on_damage="recreate")
+"""A cache without a valid size is deleted."""
 
 
 class Cache:
@@ -73,7 +77,7 @@ class Cache:
                 if (entry / _SIZE).exists():
                     try:
                         count = await directories.run_in_thread(self._restore, entry)
-                    except (OSError, subprocess.CalledProcessError) as error:
+                    except (OSError, PrivateFileError, subprocess.CalledProcessError) as error:
                         self._log.write_line(f"the cache was not restored completely: {error}")
                     else:
                         self._log.write_line(
@@ -108,7 +112,7 @@ class Cache:
         async with _get_lock(entry).hold(self._process.clock):
             try:
                 self._log.write_line(await directories.run_in_thread(self._store, entry))
-            except (OSError, subprocess.CalledProcessError) as error:
+            except (OSError, PrivateFileError, subprocess.CalledProcessError) as error:
                 self._log.write_line(f"the cache is not stored: {error}")
                 await directories.run_in_thread(directories.remove, entry)
         await directories.run_in_thread(_evict, entry.parent)
@@ -156,19 +160,16 @@ class Cache:
                 subprocess.run(
                     ["mv", "--", sources[path], entry / _compute_digest(path)], check=True, capture_output=True
                 )
-        directories.write(entry / _SIZE, b"%d" % size)
+        SIZE_FILE.write(entry / _SIZE, size)
         return f"stored {size / (1 << 20):.1f} MiB in the cache"
 
 
 def _evict(parent: Path) -> None:
     total = 0
     for count, (_, entry) in enumerate(directories.list_newest_first(parent), 1):
-        is_complete = True
-        try:
-            total += int((entry / _SIZE).read_bytes())
-        except FileNotFoundError:
-            is_complete = False
-        if count > CACHES_MAX or total > TOTAL_BYTES_MAX or not is_complete:
+        size = SIZE_FILE.read(entry / _SIZE)
+        total += size or 0
+        if count > CACHES_MAX or total > TOTAL_BYTES_MAX or size is None:
             lock = _get_lock(entry)
             with contextlib.suppress(LockHeldError):
                 lock.acquire()

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from sixfold import errors, platform
+from sixfold import errors
 from sixfold.files.lock import FileLock, LockHeldError
 
 LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
@@ -91,17 +91,6 @@ def remove(directory: Path) -> None:
     if directory.exists():
         for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
             subprocess.run([*command, "--", directory], check=False, capture_output=True)
-
-
-def write(path: Path, content: bytes) -> None:
-    """Replaces a file atomically and durably."""
-    partial = path.with_suffix(".partial")
-    with partial.open("wb") as file:
-        file.write(content)
-        file.flush()
-        platform.sync_file(file.fileno())
-    partial.replace(path)
-    platform.sync_path(path.parent)
 
 
 async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

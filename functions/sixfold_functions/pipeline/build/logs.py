@@ -7,8 +7,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-import msgspec
-
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.pipeline.build.reports import Tests
@@ -21,6 +20,12 @@ TAIL_BYTES = 4096
 _CHUNK_BYTES = 1 << 18
 _POLL_INTERVAL_S = 0.05
 _MASK = b"***"
+TESTS_FILE = StateFile(
+    f"pipeline/builds/*/{directories.TESTS}",
+    Tests,
+    on_damage="refuse",
+    fix="delete it; the build then has no test report",
+)
 
 
 class BuildLog:
@@ -136,9 +141,4 @@ def read_tail(data_dir: Path, run: str, bytes_max: int) -> bytes:
 
 def read_tests(process: Process, run: str) -> Tests | None:
     """Returns the test results from the JUnit reports of the build with the id `run`; None if there are no results."""
-    try:
-        return msgspec.json.decode(
-            (directories.run_directory(process.data_dir, run) / directories.TESTS).read_bytes(), type=Tests
-        )
-    except FileNotFoundError:
-        return None
+    return TESTS_FILE.read(directories.run_directory(process.data_dir, run) / directories.TESTS)

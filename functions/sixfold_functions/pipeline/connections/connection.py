@@ -17,6 +17,7 @@ import msgspec
 from sixfold import credentials
 from sixfold.errors import UsageError
 from sixfold.files import private_files
+from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.process import Process
 from sixfold_events.unique_ids import NO_REPOSITORY
 from sixfold_functions.git import client as git
@@ -42,6 +43,14 @@ class Secrets(msgspec.Struct, frozen=True, kw_only=True):
         return "Secrets(…)"
 
 
+SECRETS = StateFile(
+    f"{credentials.DIRECTORY}/connections/*.json",
+    Secrets,
+    on_damage="refuse",
+    fix="delete it, and run `sixfold pipeline connect` again",
+)
+
+
 def _get_secrets_path(data_dir: Path, repository_id: str) -> Path:
     # Not in `pipeline/`, which compose.yaml shares with the builds' container.
     return data_dir / credentials.DIRECTORY / "connections" / f"{repository_id}.json"
@@ -52,8 +61,10 @@ def read_secrets(data_dir: Path, connection: Connection) -> Secrets:
     file = _get_secrets_path(data_dir, connection.repository_id)
     try:
         private_files.check(file)
-        return msgspec.json.decode(file.read_bytes(), type=Secrets)
-    except (OSError, msgspec.DecodeError):
+        return SECRETS.verify(file)
+    except DamagedFileError as error:
+        raise UsageError(str(error)) from None
+    except OSError:
         raise UsageError(
             f"the secrets of the connection {connection.repository} cannot be read; run `sixfold pipeline connect "
             f"{connection.provider} {connection.remote}` again"
@@ -131,7 +142,7 @@ async def connect(
         previous_secret = read_secrets(process.data_dir, previous).webhook_secret if previous and file.exists() else ""
         new_secrets = Secrets(token=token, webhook_secret=previous_secret or secrets.token_hex(32))
         private_files.make_directory(file.parent)
-        private_files.replace(file, msgspec.json.encode(new_secrets), wipe=True)
+        SECRETS.write(file, new_secrets, wipe=True)
         replaced_id = pipeline_catalog[CONNECTIONS].get(name, connection).repository_id
         if replaced_id != connection.repository_id:
             _get_secrets_path(process.data_dir, replaced_id).unlink(missing_ok=True)

@@ -18,6 +18,7 @@ import msgspec
 from sixfold.files import object_store
 from sixfold.files.lock import FileLock
 from sixfold.files.object_store import ObjectInfo, ObjectMissingError, Store
+from sixfold.files.state_file import StateFile
 from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.backup import archive, chain, snapshots, timeline
 
@@ -39,6 +40,15 @@ class _PendingMove(msgspec.Struct, frozen=True):
     without: list[str]
 
 
+PENDING_MOVE = StateFile(
+    f"volume/{_PENDING}",
+    _PendingMove,
+    on_damage="refuse",
+    fix="delete it, and check the backups with `sixfold backup verify`",
+)
+EPOCH = StateFile(f"volume/{_EPOCHS}*", int, on_damage="refuse", fix="restore the system again from its backup")
+
+
 def _open_local_store(data_dir: Path) -> Store:
     return object_store.DirectoryStore((data_dir / "volume").absolute())
 
@@ -49,14 +59,11 @@ def store_epoch(data_dir: Path, volume: str, epoch: int) -> None:
     Each restore starts a new history (a timeline) in the backup. When the backup is moved, timelines with a higher
     epoch are skipped, because other systems created them.
     """
-    _open_local_store(data_dir).replace(_EPOCHS + volume, b"%d" % epoch)
+    _open_local_store(data_dir).replace(_EPOCHS + volume, EPOCH.encode(epoch))
 
 
 def _read_epoch(data_dir: Path, volume: str) -> int:
-    try:
-        return int(_open_local_store(data_dir).read(_EPOCHS + volume))
-    except ObjectMissingError:
-        return 0
+    return EPOCH.read(data_dir / "volume" / _EPOCHS / volume) or 0
 
 
 def move(
@@ -73,7 +80,7 @@ def move(
         if old_url != url:
             for volume in _list_volumes(old_url, excluded_volumes):
                 _copy(data_dir, volume, old_url, url, progress, overwrite=True)
-            local.replace(_PENDING, msgspec.json.encode(_PendingMove(old_url, list(excluded_volumes))))
+            local.replace(_PENDING, PENDING_MOVE.encode(_PendingMove(old_url, list(excluded_volumes))))
             settings.set_backup_url(data_dir, url)
             _finish(data_dir, progress)
 
@@ -107,9 +114,8 @@ def _lock_move(data_dir: Path) -> Iterator[None]:
 
 
 def _finish(data_dir: Path, progress: Progress) -> None:
-    try:
-        pending = msgspec.json.decode(_open_local_store(data_dir).read(_PENDING), type=_PendingMove)
-    except ObjectMissingError:
+    pending = PENDING_MOVE.read(data_dir / "volume" / _PENDING)
+    if pending is None:
         return
     for volume in _list_volumes(pending.old_url, pending.without):
         catch_up(data_dir, volume, pending.old_url, progress)

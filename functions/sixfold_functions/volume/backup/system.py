@@ -17,6 +17,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold.bus.base import TopicPartition
 from sixfold.files import object_store
+from sixfold.files.state_file import StateFile
 from sixfold.process import Process
 from sixfold_events.types.volume import VolumeRestored
 from sixfold_functions.volume import discovery, disk, settings, topics
@@ -57,6 +58,9 @@ class _RestoreRequest(msgspec.Struct, frozen=True):
     url: str
     timeline: int
     at_ms: int
+
+
+RESTORE_REQUEST = StateFile(f"{_REQUESTS}/*", _RestoreRequest, on_damage="refuse", fix="run the restore again")
 
 
 def back_up_volumes(
@@ -167,7 +171,7 @@ def _store_requests(process: Process, url: str, requests: Mapping[str, _RestoreR
     directory = object_store.DirectoryStore((process.data_dir / _REQUESTS).absolute())
     for volume, request in requests.items():
         relocation.store_epoch(process.data_dir, volume, relocation.ANY_EPOCH)
-        directory.replace(volume, msgspec.json.encode(request))
+        directory.replace(volume, RESTORE_REQUEST.encode(request))
 
 
 def _get_node_directories(process: Process, volume: str) -> dict[str, Path]:
@@ -254,7 +258,7 @@ async def complete_restore(process: Process, volume: str) -> None:
     async with _hold_lock(path.with_name(f"{volume}.lock"), process.clock):
         if not path.exists():
             return  # another service was faster
-        request = msgspec.json.decode(path.read_bytes(), type=_RestoreRequest)
+        request = RESTORE_REQUEST.verify(path)
         bus = process.require_bus()
         await bus.create_topics(topics.build_specs(volume))
         origin = await _read_origin(process, volume)

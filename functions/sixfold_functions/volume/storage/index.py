@@ -291,3 +291,14 @@ def _encode_row(row: IndexRow) -> bytes:
     location, entry = row.location
     data = _ROW.pack(row.first_lsn, row.last_lsn, location.segment, location.position, entry)
     return data + _CHECK.pack(zlib.crc32(data))
+
+
+def find_damaged_row(path: Path) -> int | None:
+    """Returns the number of the first row in the index file at `path` whose checksum is wrong; None if there is none."""
+    with path.open("rb") as file:
+        number = 0
+        while len(data := file.read(ROW_BYTES)) == ROW_BYTES:
+            if _CHECKED.unpack(data)[-1] != zlib.crc32(data[: _ROW.size]):
+                return number
+            number += 1
+    return None

@@ -122,7 +122,7 @@ class Exports:
     def _read_rows(self, export: _Export) -> Iterator[tuple[_Key, bytes | None]]:
         if export.scanned is not None and self._remaining_bytes > 0:
             for group, table, partition, key, value in self._store.execute(
-                "SELECT grp, name, partition, key, value FROM state WHERE (grp, name, partition, key) > (?,?,?,?)"
+                "SELECT grp, name, partition, key, value FROM state_rows WHERE (grp, name, partition, key) > (?,?,?,?)"
                 " ORDER BY grp, name, partition, key",
                 export.scanned,
             ):
@@ -135,7 +135,7 @@ class Exports:
         while export.changed and self._remaining_bytes > 0:
             key_fields = export.changed.pop()
             current = self._store.execute(
-                "SELECT value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key = ?", key_fields
+                "SELECT value FROM state_rows WHERE grp = ? AND name = ? AND partition = ? AND key = ?", key_fields
             ).get
             self._remaining_bytes -= len(key_fields[3]) + len(current or b"") + _ROW_OVERHEAD_BYTES
             yield key_fields, current
@@ -218,7 +218,7 @@ class EmbeddedImporter:
     def finish(self, progress: Callable[[str], None]) -> None:
         progress("the bus")
         with self._translate_errors():
-            self._store.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            self._store.checkpoint(apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
     def close(self) -> None:
         self._store.close()

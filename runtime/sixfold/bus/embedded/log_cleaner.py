@@ -18,7 +18,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Cleanup, TopicSpec
-from sixfold.bus.embedded import Settings
+from sixfold.bus.embedded import Settings, integrity
 from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.storage import BatchHead, PartitionLog, Store, get_row_id_range, to_row_id
 from sixfold.clock_guard import TOLERANCE_MS, ClockGuard
@@ -143,7 +143,7 @@ class Compaction:
 
     def _insert(self, row: BatchRow) -> None:
         self._store.execute(
-            "INSERT INTO batches VALUES(?,?,?,?,?,?,0,0,0,?,NULL)",
+            f"INSERT INTO batches VALUES(?,?,?,?,?,?,0,0,0,?,NULL,{integrity.END_MARKER})",
             (
                 to_row_id(self.partition, row.base),
                 row.last,

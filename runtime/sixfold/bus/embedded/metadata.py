@@ -245,14 +245,14 @@ class GroupOffsets:
                 )
             else:
                 self._execute(
-                    "INSERT OR REPLACE INTO state VALUES(?,?,?,?,?)",
+                    "INSERT OR REPLACE INTO state(grp, name, partition, key, value) VALUES(?,?,?,?,?)",
                     (group, row.table, row.partition, row.key, row.value),
                 )
 
     def get_state(self, group: str, table: str, partition: int, key: bytes) -> bytes | None:
         """Returns the value of `key` in a group's state table; None if the key does not exist."""
         row = self._execute(
-            "SELECT value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key = ?",
+            "SELECT value FROM state_rows WHERE grp = ? AND name = ? AND partition = ? AND key = ?",
             (self._groups.get(group), table, partition, key),
         ).fetchone()
         return None if row is None else row[0]
@@ -266,7 +266,7 @@ class GroupOffsets:
         """
         rows: list[tuple[bytes, bytes]] = []
         for key, value in self._execute(
-            "SELECT key, value FROM state WHERE grp = ? AND name = ? AND partition = ? AND key >= ? ORDER BY key",
+            "SELECT key, value FROM state_rows WHERE grp = ? AND name = ? AND partition = ? AND key >= ? ORDER BY key",
             (self._groups.get(group), table, partition, start),
         ):
             if len(rows) == limit or (end is not None and key >= end):

@@ -20,11 +20,11 @@ import structlog
 import uvloop
 
 from sixfold import clock as clocks
-from sixfold.bus.base import BusError, BusUnavailableError
+from sixfold.bus.base import BusUnavailableError
 from sixfold.bus.embedded import Settings, get_socket_path
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.protocol import Session
-from sixfold.bus.embedded.storage import Store
+from sixfold.bus.embedded.storage import Store, corruption_error
 from sixfold.files.lock import FileLock
 
 _SWITCH_INTERVAL_S = 0.0005
@@ -125,7 +125,7 @@ class Server:
             try:
                 broker = Broker(store, self._settings, self._clock, loop=self._loop, stop=self._stopping.set)
             except (apsw.Error, msgspec.MsgspecError) as error:
-                raise BusError(f"{store.path} is damaged: {error}. Restore it from a copy") from error
+                raise corruption_error(store.path, error) from error
             path = get_socket_path(self._directory)
             path.unlink(missing_ok=True)
             try:

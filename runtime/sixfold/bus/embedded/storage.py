@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from pathlib import Path
 
 import apsw
@@ -18,7 +18,7 @@ from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.bus.base import BusError, DiskFullError, Record, TopicPartition, TopicSpec
 from sixfold.bus.changes import StoredLog
-from sixfold.bus.embedded import Settings, protocol, record_batch
+from sixfold.bus.embedded import Settings, integrity, protocol, record_batch
 
 # Distinguishes a damaged log from a failed write.
 # After a failed write, another owner can continue with the readable data. A damaged log stays damaged for every owner.
@@ -43,9 +43,11 @@ def is_corruption(error: Exception) -> bool:
 
 def corruption_error(path: Path, error: object) -> BusError:
     """Creates the error that every request gets after the log at `path` was found to be damaged."""
+    is_checksum = getattr(error, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA
+    reason = "the checksum of a page does not match" if is_checksum else error
     return BusError(
-        f"the log {path} is damaged: {error}. Reading and writing are disabled: stop the processes that use "
-        "it, then restore it from a copy, or move it away to start with an empty log"
+        f"the log {path} is damaged: {reason}. Stop the processes that use it, then restore the system from its "
+        f"backup (`sixfold restore`), or move {path.parent} away to start with an empty log"
     )
 
 
@@ -62,8 +64,10 @@ FILE_NAME = "log.sqlite"
 SQLITE_VERSION_MIN = (3, 51, 3)
 """Earlier versions may lose a commit when the write-ahead log is reset (sqlite.org, 3.51.3 release notes)."""
 _APPLICATION_ID = 0x36464F4C
-_SCHEMA_VERSION = 2
-_SCHEMA = """
+_SCHEMA_VERSION = 3
+_END_MARKER = f"end_marker INTEGER NOT NULL DEFAULT {integrity.END_MARKER}"
+_PAYLOAD = integrity.select_checked("payload")
+_SCHEMA = f"""
 CREATE TABLE topics(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT NOT NULL UNIQUE, spec BLOB NOT NULL) STRICT;
 CREATE TABLE partitions(
     id INTEGER PRIMARY KEY AUTOINCREMENT, topic INTEGER NOT NULL REFERENCES topics(id), number INTEGER NOT NULL,
@@ -74,28 +78,29 @@ CREATE TABLE batches(
     position INTEGER PRIMARY KEY, last_offset INTEGER NOT NULL, timestamp_max INTEGER NOT NULL,
     timestamp_seen INTEGER NOT NULL, bytes INTEGER NOT NULL, bytes_total INTEGER NOT NULL,
     producer INTEGER NOT NULL, sequence INTEGER NOT NULL, stored_ms INTEGER NOT NULL, payload BLOB NOT NULL,
-    shared INTEGER) STRICT;
+    shared INTEGER, {_END_MARKER}) STRICT;
 CREATE TABLE groups(id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT NOT NULL UNIQUE) STRICT;
 CREATE TABLE offsets(
     grp INTEGER NOT NULL, partition INTEGER NOT NULL, offset INTEGER NOT NULL,
     producer INTEGER NOT NULL, sequence INTEGER NOT NULL, PRIMARY KEY(grp, partition)) STRICT, WITHOUT ROWID;
 CREATE TABLE state(
     grp INTEGER NOT NULL, name TEXT NOT NULL, partition INTEGER NOT NULL, key BLOB NOT NULL, value BLOB NOT NULL,
-    PRIMARY KEY(grp, name, partition, key)) STRICT, WITHOUT ROWID;
+    {_END_MARKER}, PRIMARY KEY(grp, name, partition, key)) STRICT, WITHOUT ROWID;
 CREATE TABLE trash(partition INTEGER PRIMARY KEY) STRICT;
 CREATE TABLE marks(name TEXT PRIMARY KEY, value INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 -- `uses` is one more than there are batches of it, so never 0 or 1: those take another number of bytes, and SQLite
 -- would write the whole payload again to count.
-CREATE TABLE payloads(id INTEGER PRIMARY KEY, uses INTEGER NOT NULL, payload BLOB NOT NULL) STRICT;
+CREATE TABLE payloads(id INTEGER PRIMARY KEY, uses INTEGER NOT NULL, payload BLOB NOT NULL, {_END_MARKER}) STRICT;
 CREATE TRIGGER unshared AFTER DELETE ON batches WHEN old.shared IS NOT NULL BEGIN
     DELETE FROM payloads WHERE id = old.shared AND uses = 2;
     UPDATE payloads SET uses = uses - 1 WHERE id = old.shared;
 END;
 CREATE VIEW contents AS SELECT
     position, last_offset, timestamp_max, timestamp_seen, bytes_total,
-    CASE WHEN shared IS NULL THEN payload ELSE (SELECT payload FROM payloads WHERE id = shared) END AS payload
+    CASE WHEN shared IS NULL THEN {_PAYLOAD} ELSE (SELECT {_PAYLOAD} FROM payloads WHERE id = shared) END AS payload
     FROM batches;
-"""
+CREATE VIEW state_rows AS SELECT grp, name, partition, key, {integrity.select_checked("value")} AS value FROM state;
+"""  # noqa: S608 (only constants are inserted)
 
 
 def open_log(directory: Path, settings: Settings) -> apsw.Connection:
@@ -113,11 +118,12 @@ def open_log(directory: Path, settings: Settings) -> apsw.Connection:
             "included in the wheel of apsw; install that wheel"
         )
     path = directory / FILE_NAME
-    if settings.vfs is None:
-        _make_private(path)
     connection = None
     try:
-        connection = apsw.Connection(str(path), vfs=settings.vfs)
+        if settings.vfs is None:
+            integrity.check_size(path)
+            _make_private(path)
+        connection = apsw.Connection(str(path), vfs=settings.vfs or integrity.load_vfs())
         _prepare(connection, path, settings)
         platform.sync_path(directory)
         platform.sync_path(directory.parent)
@@ -126,10 +132,9 @@ def open_log(directory: Path, settings: Settings) -> apsw.Connection:
             connection.close()
         if isinstance(error, apsw.FullError):
             raise DiskFullError(f"{path}: the disk is full; free space and try again") from error
-        raise BusError(
-            f"cannot open {path} as the log of the bus: {error}. Restore it from a copy, or move it away to "
-            "start with an empty log"
-        ) from error
+        if is_corruption(error):
+            raise corruption_error(path, error) from error
+        raise BusError(f"cannot open {path} as the log of the bus: {error}; check the disk and the file") from error
     except BusError:
         if connection is not None:
             connection.close()
@@ -138,6 +143,8 @@ def open_log(directory: Path, settings: Settings) -> apsw.Connection:
 
 
 def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> None:
+    connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a rejected log stays as it is; see `Store.close`
+    integrity.add_functions(connection)
     connection.execute("PRAGMA locking_mode=EXCLUSIVE")
     application = connection.pragma("application_id")
     version = connection.pragma("user_version")
@@ -151,6 +158,11 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
         raise BusError(
             f"{path} has format {version}, expected {_SCHEMA_VERSION}; use the version of sixfold that wrote it"
         )
+    integrity.check_wal(connection, path)
+    if is_empty:
+        connection.pragma("page_size", integrity.PAGE_BYTES)
+        connection.reserve_bytes("main", integrity.CHECKSUM_BYTES)
+    integrity.check_header(connection)
     connection.pragma("fullfsync", True)  # only macOS has it, and needs it: see `platform.sync_file`
     connection.pragma("synchronous", settings.synchronous)
     mode = connection.pragma("journal_mode", "WAL")
@@ -163,10 +175,6 @@ def _prepare(connection: apsw.Connection, path: Path, settings: Settings) -> Non
             connection.execute(_SCHEMA)
             connection.pragma("application_id", _APPLICATION_ID)
             connection.pragma("user_version", _SCHEMA_VERSION)
-    # Move what a failed owner left in the write-ahead log into the file, so that later writes do not depend on it. If
-    # the disk is too full for this, the log is still complete.
-    with contextlib.suppress(apsw.FullError):
-        connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
 
 def _make_private(path: Path) -> None:
@@ -181,22 +189,56 @@ def _make_private(path: Path) -> None:
 @contextlib.contextmanager
 def _open_read_only(path: Path) -> Iterator[apsw.Connection]:
     # Without `immutable`, SQLite would create a write-ahead log. With it, SQLite would ignore an existing one.
-    option = "vfs=unix-none" if Path(f"{path}-wal").exists() else "immutable=1"
+    # The VFS without locks verifies no checksums.
+    option = "vfs=unix-none" if integrity.get_wal_path(path).exists() else f"immutable=1&vfs={integrity.load_vfs()}"
     flags = apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
     try:
         with contextlib.closing(apsw.Connection(f"{path.absolute().as_uri()}?{option}", flags=flags)) as connection:
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+            integrity.add_functions(connection)
             connection.execute("PRAGMA locking_mode=EXCLUSIVE")
             yield connection
-    except (apsw.Error, msgspec.DecodeError) as error:
-        raise BusError(
-            f"cannot read the log {path}: {error}; restore it from a copy, or move it away to start with an empty log"
-        ) from error
+    except (apsw.Error, msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise corruption_error(path, error) from error
+
+
+def _check_size(path: Path) -> None:
+    try:
+        integrity.check_size(path)
+    except apsw.CorruptError as error:
+        raise corruption_error(path, error) from error
+
+
+def verify(directory: Path, on_progress: Callable[[int, int], None], *, has_owner: bool) -> None:
+    """Reads the whole log in `directory`, if there is one. Raises BusError if it is damaged, and OSError.
+
+    While the log has an owner, only the checksums of its pages are verified. `on_progress` gets the bytes that were
+    read, and all bytes.
+    """
+    path = directory / FILE_NAME
+    _check_size(path)
+    if not path.exists():
+        return
+    try:
+        integrity.check_pages(path, on_progress)
+    except apsw.CorruptError as error:
+        raise corruption_error(path, error) from error
+    if has_owner or inspect(directory) is None:
+        return
+    with _open_read_only(path) as connection:
+        integrity.check_header(connection)
+        integrity.check_wal(connection, path)
+        problem, *_ = connection.execute("PRAGMA quick_check(1)").fetchall()[0]
+        if problem != "ok":
+            raise apsw.CorruptError(" ".join(str(problem).split()))
+        connection.execute("SELECT max(length(payload)) FROM contents").fetchall()
+        connection.execute("SELECT max(length(value)) FROM state_rows").fetchall()
 
 
 def inspect(directory: Path) -> StoredLog | None:
     """Reads the format and the topics of the log in `directory`; None if there is none. Raises BusError."""
     path = directory / FILE_NAME
+    _check_size(path)
     if not path.exists() or not path.stat().st_size:
         return None
     with _open_read_only(path) as connection:
@@ -243,6 +285,7 @@ def measure(directory: Path) -> dict[str, int]:
     return sizes
 
 
+_INSERT_BATCH = f"INSERT INTO batches VALUES(?,?,?,?,?,?,?,?,?,?,?,{integrity.END_MARKER})"
 RETRY_SLACK_MS = 60_000
 """Tolerated jump of the machine's clock between the first sending of a request and its retry."""
 SHARED_BYTES_MIN = 2000
@@ -292,13 +335,22 @@ class Store:
         self._undo: dict[int, PartitionLog] = {}
         self._durable = True
         """Whether commits are synced to disk."""
+        self._is_closed = False
         self._wal_pages = 0
         self.connection.set_wal_hook(self._on_wal_commit)
         try:
+            self._committed = integrity.CommittedFile(directory)
+        except OSError as error:
+            self.connection.close()
+            raise DiskFullError(f"cannot write in {directory}: {error.strerror}; free space and try again") from error
+        try:
+            # Move what a failed owner left in the write-ahead log into the file, so that later writes do not depend on
+            # it. If the disk is too full for this, the log is still complete.
+            self.checkpoint(apsw.SQLITE_CHECKPOINT_TRUNCATE)
             self._load()
         except apsw.Error as error:
-            self.connection.close()
-            raise BusError(f"{self.path} is damaged: {error}. Restore it from a copy") from error
+            self.close()
+            raise corruption_error(self.path, error) from error
 
     def _load(self) -> None:
         rows = self.execute(
@@ -324,6 +376,8 @@ class Store:
 
     def _on_wal_commit(self, _connection: apsw.Connection, _database: str, pages: int) -> int:
         self._wal_pages = pages
+        if self._durable:
+            self._committed.advance(pages)
         return 0
 
     @property
@@ -331,13 +385,21 @@ class Store:
         """Whether SQLite's write-ahead log is long enough to be moved into the database file."""
         return self._wal_pages >= self.settings.checkpoint_pages
 
-    def checkpoint(self) -> None:
+    def checkpoint(self, mode: int = apsw.SQLITE_CHECKPOINT_PASSIVE) -> None:
         """Moves SQLite's write-ahead log into the database file. If the disk is full, this is tried again later."""
         self._wal_pages = 0
-        with contextlib.suppress(apsw.FullError):
-            self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+        if self._committed.try_reset():
+            with contextlib.suppress(apsw.FullError):
+                self.connection.wal_checkpoint(mode=mode)
 
     def close(self) -> None:
+        """Moves the write-ahead log into the database file, and closes it."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if self._committed.try_reset():
+            self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
+        self._committed.close()
         self.connection.close()
 
     @contextlib.contextmanager
@@ -400,7 +462,7 @@ class Store:
         log.timestamp_seen = max(log.timestamp_seen, batch.timestamp_max_ms)
         log.dirty_since_ms = log.dirty_since_ms or now_ms
         self.execute(
-            "INSERT INTO batches VALUES(?,?,?,?,?,?,?,?,?,?,?)",
+            _INSERT_BATCH,
             (
                 to_row_id(partition, base),
                 log.end - 1,

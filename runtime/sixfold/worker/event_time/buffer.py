@@ -1,6 +1,7 @@
 """Holds fetched records until it is their turn, sorted by a key: in memory, or in a temporary SQLite file.
 
-The buffer is not durable. After a restart, the records are fetched again.
+The buffer is not durable. After a restart, the records are fetched again. Each row of the file has a checksum,
+and the rows are counted, so a damaged file cannot change or lose a record unnoticed.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import sqlite3
+import zlib
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -38,6 +40,7 @@ class SortBuffer:
         """Estimated size of the records in memory."""
         self._heap: list[Entry] = []
         self._database: sqlite3.Connection | None = None
+        self._stored_count = 0
 
     def add(self, entries: Sequence[Entry]) -> None:
         """Adds records. Raises BufferStorageError."""
@@ -67,6 +70,7 @@ class SortBuffer:
                 self.memory_bytes -= _estimate_bytes(entries)
                 self.first_key = self._heap[0][0] if self._heap else None
             elif entries:
+                self._stored_count -= len(entries)
                 self._delete_through(self._database, entries[-1][0])
         return entries
 
@@ -77,7 +81,7 @@ class SortBuffer:
         with _translate_errors():
             database = self._database = sqlite3.connect("")  # SQLite deletes this file, also after a crash
             database.execute("PRAGMA journal_mode = OFF")
-            database.execute("CREATE TABLE records (key BLOB PRIMARY KEY, record BLOB NOT NULL) WITHOUT ROWID")
+            database.execute("CREATE TABLE records (key BLOB PRIMARY KEY, record BLOB, checksum INTEGER) WITHOUT ROWID")
         self._insert(database, sorted(self._heap))
         self._heap, self.memory_bytes = [], 0
 
@@ -86,26 +90,41 @@ class SortBuffer:
         if self._database is not None:
             self._database.close()
         self._database, self._heap, self.first_key, self.memory_bytes = None, [], None, 0
+        self._stored_count = 0
 
     def _pop_from_memory(self, limit: bytes) -> Iterator[Entry]:
         while self._heap and self._heap[0][0] < limit:
             yield heapq.heappop(self._heap)
 
     def _insert(self, database: sqlite3.Connection, entries: Sequence[Entry]) -> None:
-        rows = ((key, _ENCODER.encode(record)) for key, record in entries)
+        rows = (_encode_row(key, record) for key, record in entries)
         with _translate_errors(), database:
-            database.executemany("INSERT INTO records VALUES (?, ?)", rows)
+            database.executemany("INSERT INTO records VALUES (?, ?, ?)", rows)
+        self._stored_count += len(entries)
 
     def _read(self, database: sqlite3.Connection, limit: bytes) -> Iterator[Entry]:
-        rows = database.execute("SELECT key, record FROM records WHERE key < ? ORDER BY key", (limit,))
-        return ((key, _DECODER.decode(data)) for key, data in rows)
+        rows = database.execute("SELECT key, record, checksum FROM records WHERE key < ? ORDER BY key", (limit,))
+        return (_decode_row(*row) for row in rows)
 
     def _delete_through(self, database: sqlite3.Connection, last_key: bytes) -> None:
         with database:
             database.execute("DELETE FROM records WHERE key <= ?", (last_key,))
         (self.first_key,) = database.execute("SELECT min(key) FROM records").fetchone()
         if self.first_key is None:
+            if self._stored_count:
+                raise sqlite3.DatabaseError(f"{self._stored_count} records are missing")
             self.close()
+
+
+def _encode_row(key: bytes, record: Record) -> tuple[bytes, bytes, int]:
+    data = _ENCODER.encode(record)
+    return key, data, zlib.crc32(data, zlib.crc32(key))
+
+
+def _decode_row(key: object, data: object, checksum: object) -> Entry:
+    if not isinstance(key, bytes) or not isinstance(data, bytes) or zlib.crc32(data, zlib.crc32(key)) != checksum:
+        raise sqlite3.DatabaseError("the checksum of a record does not match")
+    return key, _DECODER.decode(data)
 
 
 def _estimate_bytes(entries: Sequence[Entry]) -> int:
@@ -120,4 +139,9 @@ def _translate_errors() -> Iterator[None]:
         raise BufferStorageError(
             f"cannot sort the backlog in a temporary file: {error}; free space in /var/tmp, or set SQLITE_TMPDIR to a "
             "directory with room for the backlog"
+        ) from error
+    except sqlite3.DatabaseError as error:
+        raise BufferStorageError(
+            f"the temporary file that sorts the backlog is damaged: {error}; check the disk of /var/tmp or "
+            "SQLITE_TMPDIR. After a restart, the records are fetched again"
         ) from error

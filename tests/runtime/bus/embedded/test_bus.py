@@ -27,7 +27,7 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
-from sixfold.bus.embedded import Settings, protocol, storage
+from sixfold.bus.embedded import Settings, integrity, protocol, storage
 from sixfold.bus.embedded.bus import EmbeddedBus
 
 CLOCK = clocks.SystemClock()
@@ -51,7 +51,13 @@ async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
         modes = await asyncio.to_thread(
             lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
         )
-        assert modes == {"lock": 0o600, "bus.sock": 0o600, "log.sqlite": 0o600, "log.sqlite-wal": 0o600}
+        assert modes == {
+            "lock": 0o600,
+            "bus.sock": 0o600,
+            "log.committed": 0o600,
+            "log.sqlite": 0o600,
+            "log.sqlite-wal": 0o600,
+        }
         assert {stat.S_IMODE(path.stat().st_mode) for path in (directory, directory.parent)} == {0o700}
 
 
@@ -60,13 +66,13 @@ async def test_a_file_that_is_not_a_log_is_rejected_unchanged(tmp_path: Path) ->
     async with EmbeddedBus(tmp_path, clock=CLOCK):
         pass
     for sql, message in (("PRAGMA user_version=99", "format 99"), ("CREATE TABLE notes(a)", "not a log of this bus")):
-        with contextlib.closing(apsw.Connection(str(path))) as other:
+        with contextlib.closing(apsw.Connection(str(path), vfs=integrity.load_vfs())) as other:
             other.execute(sql)
         with pytest.raises(BusError, match=message):
             await EmbeddedBus(tmp_path, clock=CLOCK).__aenter__()
         path.unlink()
     path.write_bytes(text)
-    with pytest.raises(BusError, match="cannot open"):
+    with pytest.raises(BusError, match="not a database"):
         await EmbeddedBus(tmp_path, clock=CLOCK).__aenter__()
     assert path.read_bytes() == text
 

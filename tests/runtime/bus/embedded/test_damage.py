@@ -8,6 +8,7 @@ import itertools
 import os
 import random
 import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -32,7 +33,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.bus.embedded import consumer, protocol, record_batch, storage
+from sixfold.bus.embedded import consumer, integrity, protocol, record_batch, storage
 from sixfold.bus.embedded.bus import EmbeddedBus
 
 CLOCK = clocks.SystemClock()
@@ -68,7 +69,7 @@ async def read_forever(consumer: Consumer) -> None:
 async def test_damage_found_by_a_reader_is_reported_to_all(directory: Path) -> None:
     await create_log(directory)
     damage(directory)
-    message = f"{re.escape(str(directory / storage.FILE_NAME))} is damaged.*restore it from a copy, or move it away"
+    message = f"{re.escape(str(directory / storage.FILE_NAME))} is damaged.*sixfold restore.*or move"
     async with (
         EmbeddedBus(directory, clock=CLOCK) as owner,
         EmbeddedBus(directory, clock=CLOCK) as other,
@@ -92,9 +93,46 @@ async def test_damage_found_by_a_reader_is_reported_to_all(directory: Path) -> N
         assert (owner.is_owner, other.is_owner) == (True, False)
 
 
+async def read_everything(directory: Path) -> object:
+    async with EmbeddedBus(directory, clock=CLOCK) as bus, bus.assign([PARTITION], group="g") as reader:
+        records = await read_records(bus, "t", (await bus.offsets(PARTITION)).end)
+        values = [(fetched.offset, fetched.value) for fetched in records]
+        return values, await bus.committed("g"), await reader.scan_rows("table", 0)
+
+
+@pytest.mark.parametrize("is_crashed", [False, True], ids=["the database", "the write-ahead log after a crash"])
+async def test_a_lost_page_or_a_flipped_bit_never_gives_a_wrong_result(tmp_path: Path, is_crashed: bool) -> None:
+    original, crashed, copy = tmp_path / "original", tmp_path / "crashed", tmp_path / "copy"
+    async with EmbeddedBus(original, clock=CLOCK) as bus:
+        await bus.create_topics([TopicSpec(name="t", partitions=1)])
+        async with bus.assign([PARTITION], group="g") as writer:
+            records, rows = [NewRecord("t", b"r" * 9000, partition=0)], {b"long": b"v" * 6000, b"short": b"v"}
+            await writer.commit(records=records, offsets={PARTITION: 1}, state={("table", 0): rows})
+        shutil.copytree(original, crashed, ignore=shutil.ignore_patterns("*.sock"))
+    source, name = (crashed, "log.sqlite-wal") if is_crashed else (original, "log.sqlite")
+    content, rng = (source / name).read_bytes(), random.Random(38)
+    damaged_contents = [b""]
+    for start in range(0, len(content), integrity.PAGE_BYTES * (3 if is_crashed else 1)):
+        end = min(start + integrity.PAGE_BYTES, len(content))
+        flipped = bytearray(content)
+        flipped[rng.randrange(start, end)] ^= 1 << rng.randrange(8)
+        damaged_contents += [bytes(flipped), content[:start] + bytes(end - start) + content[end:]]
+    expected = await read_everything(shutil.copytree(source, tmp_path / "undamaged"))
+    for damaged_content in damaged_contents:
+        shutil.rmtree(copy, ignore_errors=True)
+        shutil.copytree(source, copy)
+        (copy / name).write_bytes(damaged_content)
+        with pytest.raises(BusError, match=r"log\.sqlite is damaged"):
+            storage.verify(copy, lambda *_: None, has_owner=False)
+        with contextlib.suppress(BusError):
+            assert await read_everything(copy) == expected
+
+
 async def test_a_topic_without_partitions_is_reported_as_damage(directory: Path) -> None:
     await create_log(directory)
-    with contextlib.closing(apsw.Connection(str(directory / storage.FILE_NAME))) as connection:
+    with contextlib.closing(
+        apsw.Connection(str(directory / storage.FILE_NAME), vfs=integrity.load_vfs())
+    ) as connection:
         connection.execute("DELETE FROM partitions")
     with pytest.raises(BusError, match="is damaged: topic 't' has lost its partitions"):
         await EmbeddedBus(directory, clock=CLOCK).__aenter__()

@@ -116,7 +116,7 @@ def test_keys_of_any_length_are_sorted(
         assert read_rows(state_store) == []
 
 
-@pytest.mark.parametrize("harm", ["garbage", "cut off", "empty", "another boot's"])
+@pytest.mark.parametrize("harm", ["garbage", "cut off", "empty", "a changed key", "another boot's"])
 def test_a_damaged_file_is_created_again(tmp_path: Path, harm: str) -> None:
     """Reading missing pages would kill the process."""
     with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as state_store:
@@ -127,6 +127,8 @@ def test_a_damaged_file_is_created_again(tmp_path: Path, harm: str) -> None:
             file.write_bytes(b"no database " * 1000)
         case "cut off":
             os.truncate(file, file.stat().st_size // 2)
+        case "a changed key":
+            file.write_bytes(file.read_bytes().replace(b"999", b"99x"))
         case "empty":
             file.write_bytes(b"")
         case _:
@@ -136,6 +138,15 @@ def test_a_damaged_file_is_created_again(tmp_path: Path, harm: str) -> None:
             assert state_store.find("topic", 0) == expected
             state_store.store("topic", 0, CHECKPOINT, {b"k": b"v"}, {})
             assert read_rows(state_store) == [(b"k", b"v")]
+
+
+def test_a_row_that_is_damaged_while_the_file_is_open_is_rejected(tmp_path: Path) -> None:
+    with contextlib.closing(StateStore(tmp_path, "group.", CLOCK)) as state_store:
+        state_store.store("topic", 0, CHECKPOINT, {b"key": b"the value"}, {})
+        with (tmp_path / DIRECTORY / "group.0.lmdb").open("r+b") as file:
+            os.pwrite(file.fileno(), b"T", file.read().index(b"the value"))
+        with pytest.raises(BusUnavailableError, match=r"group\.0\.lmdb.*checksum"):
+            state_store.get_partition("topic", 0).get(b"key")
 
 
 def test_an_unusable_directory_is_reported(tmp_path: Path) -> None:

@@ -16,24 +16,40 @@ import math
 import struct
 import threading
 import uuid
+import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import lmdb
+import msgspec
 
 from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.files.state_file import StateFile
 
 # Rows of many replicas in one LMDB database, sorted by key.
 # LMDB's keys have at most 511 bytes. Longer keys with a common prefix share one entry, stored at this prefix, which
-# preserves the order.
+# preserves the order. Each entry ends with the CRC-32 of its key and its value.
 
 KEY_PREFIX_BYTES = 480
 """Keys of at least this many bytes are stored in a common entry for all keys with the same first bytes."""
 _LENGTHS = struct.Struct(">II")
+_CRC_BYTES = 4
+_CRC_RESIDUE = 0x2144DF1C
+"""The CRC-32 of any data that ends with its own CRC-32 in little-endian order."""
+
+
+def _add_checksum(lmdb_key: bytes, value: bytes) -> bytes:
+    return value + zlib.crc32(lmdb_key + value).to_bytes(_CRC_BYTES, "little")
+
+
+def _remove_checksum(lmdb_key: bytes, stored: bytes) -> bytes:
+    if zlib.crc32(lmdb_key + stored) != _CRC_RESIDUE:
+        raise lmdb.CorruptedError("the checksum of a row does not match")
+    return stored[:-_CRC_BYTES]
 
 
 class ReplicaRows:
@@ -52,15 +68,17 @@ class ReplicaRows:
         `prefix` is the prefix of all keys of that replica. The caller keeps `cursor` open, because consecutive reads
         often have neighbouring keys.
         """
-        if len(key) < KEY_PREFIX_BYTES:
-            value: bytes | None = cursor.get(prefix + key)
-            return value
-        return _unpack_entry(cursor.get(prefix + key[:KEY_PREFIX_BYTES], b"")).get(key[KEY_PREFIX_BYTES:])
+        lmdb_key = prefix + key[:KEY_PREFIX_BYTES]
+        stored = cursor.get(lmdb_key)
+        if stored is None:
+            return None
+        value = _remove_checksum(lmdb_key, stored)
+        return value if len(key) < KEY_PREFIX_BYTES else _unpack_entry(value).get(key[KEY_PREFIX_BYTES:])
 
     def put(self, transaction: Any, prefix: bytes, rows: Mapping[bytes, bytes | None]) -> None:
         """Writes `rows` to the replica with the key prefix `prefix`, in key order. The value None deletes a row."""
         short = [
-            (prefix + key, value)
+            (prefix + key, _add_checksum(prefix + key, value))
             for key in sorted(rows)
             if (value := rows[key]) is not None and len(key) < KEY_PREFIX_BYTES
         ]
@@ -87,7 +105,7 @@ class ReplicaRows:
         for lmdb_key, entry in entries.items():
             if entry:
                 packed = [_LENGTHS.pack(len(rest), len(value)) + rest + value for rest, value in sorted(entry.items())]
-                transaction.put(lmdb_key, b"".join(packed), db=self._database)
+                transaction.put(lmdb_key, _add_checksum(lmdb_key, b"".join(packed)), db=self._database)
             else:
                 transaction.delete(lmdb_key, db=self._database)
 
@@ -124,11 +142,12 @@ class ReplicaRows:
     def _iter_entries(self, cursor: Any, prefix: bytes, start_key: bytes) -> Iterator[tuple[bytes, bytes]]:
         has_row = cursor.set_range(prefix + start_key)
         while has_row and (lmdb_key := cursor.key()).startswith(prefix):
-            yield lmdb_key, cursor.value()
+            yield lmdb_key, _remove_checksum(lmdb_key, cursor.value())
             has_row = cursor.next()
 
     def _read_entry(self, transaction: Any, lmdb_key: bytes) -> dict[bytes, bytes]:
-        return _unpack_entry(transaction.get(lmdb_key, b"", db=self._database))
+        stored = transaction.get(lmdb_key, db=self._database)
+        return {} if stored is None else _unpack_entry(_remove_checksum(lmdb_key, stored))
 
     def cursor(self, transaction: Any) -> Any:
         """Creates a cursor for reading, which is valid until the transaction ends."""
@@ -152,20 +171,52 @@ def _unpack_entry(entry: bytes) -> dict[bytes, bytes]:
 
 # The LMDB file of one member, and its lock.
 # A file is reused only until the machine reboots. It is never synced to disk, so after a power loss its content is
-# undefined.
+# undefined. A file that was closed also has a checksum as a whole, which covers the pages that lead to the rows.
 
-_FORMAT = "2"
+_FORMAT = "3"
+CHECKSUM_BYTES_MAX = 1 << 30
+"""Larger files have no checksum as a whole, because reading them would delay a stop and a start by over a second."""
+
+
+class _FileState(msgspec.Struct, frozen=True):
+    """The content of the `.boot` file beside an LMDB file."""
+
+    written_by: str
+    """The format and the boot id."""
+    checksum: int | None = None
+    """CRC-32 of the closed file; None while it is open, and after its member was killed."""
+
+
+FILE_STATE = StateFile("tables/*.boot", _FileState, on_damage="recreate")
+
+
+def _compute_checksum(path: Path) -> int | None:
+    """Returns the CRC-32 of a file; None if it is missing or too large."""
+    if not path.exists() or path.stat().st_size > CHECKSUM_BYTES_MAX:
+        return None
+    checksum = 0
+    with path.open("rb") as file:
+        while chunk := file.read(1 << 20):
+            checksum = zlib.crc32(chunk, checksum)
+    return checksum
+
+
+def _write_state(path: Path, state: _FileState) -> None:
+    """Writes the `.boot` file of the LMDB file at `path`, without a sync. If that is torn, both are re-created."""
+    path.with_suffix(".boot").write_bytes(FILE_STATE.encode(state))
 
 
 class LmdbFile:
     """The LMDB file in which one group member keeps local replicas of state tables. It is locked while it is open."""
 
-    def __init__(self, path: Path, lock: FileLock, number_bytes: int, bytes_max: int) -> None:
+    def __init__(self, path: Path, lock: FileLock, written_by: str, number_bytes: int, bytes_max: int) -> None:
         """Opens the LMDB file at `path`. Raises lmdb.Error if the file is invalid.
 
         The method `close` will release `lock`.
         """
+        self._path = path
         self._lock = lock
+        self._written_by = written_by
         # `meminit` prevents that reused memory is written to disk. Read-ahead stays enabled, because many rows are
         # neighbours, and after a start they are read from disk.
         self.environment = lmdb.open(
@@ -208,34 +259,38 @@ class LmdbFile:
         """Closes the file and releases the lock."""
         self.transaction.abort()
         self.environment.close()
+        with contextlib.suppress(OSError):
+            _write_state(self._path, _FileState(self._written_by, _compute_checksum(self._path)))
         self._lock.release()
 
 
 def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
     """Locks and opens the LMDB file at `path`. Returns None if another group member has locked it.
 
-    The file is emptied if it is from before the last reboot. It holds local replicas of tables: each row's key starts
+    The file is emptied if it is damaged, or from before the last reboot. It holds local replicas of tables: each row's key starts
     with the replica's number, `number_bytes` long. Raises OSError, and lmdb.Error if the disk rejects a write.
     """
     try:
         boot_id = platform.read_boot_id().decode().strip()
     except platform.UnsupportedPlatformError:
         boot_id = str(uuid.uuid4())  # a reboot cannot be ruled out, so the file is never reused
-    written_by = f"{_FORMAT} {boot_id}".encode()
+    written_by = f"{_FORMAT} {boot_id}"
     lock, boot = FileLock(path.with_suffix(".lock")), path.with_suffix(".boot")
     try:
         lock.acquire()
     except LockHeldError:
         return None
     try:
-        if not boot.exists() or boot.read_bytes() != written_by:
+        state = FILE_STATE.read(boot) or _FileState("")
+        is_changed = state.checksum is not None and state.checksum != _compute_checksum(path)
+        if state.written_by != written_by or is_changed:
             path.unlink(missing_ok=True)
-            boot.write_bytes(written_by)
+        _write_state(path, _FileState(written_by))
         try:
-            return LmdbFile(path, lock, number_bytes, bytes_max)
+            return LmdbFile(path, lock, written_by, number_bytes, bytes_max)
         except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError):
             path.unlink()
-            return LmdbFile(path, lock, number_bytes, bytes_max)
+            return LmdbFile(path, lock, written_by, number_bytes, bytes_max)
     except BaseException:
         lock.release()
         raise

@@ -1,0 +1,105 @@
+"""The check of repositories that `sixfold doctor --deep` runs. It changes nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from sixfold.capability import Problem
+from sixfold.files.state_file import DamagedFileError
+from sixfold.waits import Wait
+from sixfold_functions.git import push_events, reflog
+from sixfold_functions.git.storage import command, repositories
+from sixfold_functions.git.storage.lfs import OID
+
+_ERROR_LINES_MAX = 5
+_PACK_SUFFIXES = (".pack", ".idx", ".rev", ".bitmap")
+
+
+def problems(data_dir: Path) -> Iterator[Problem]:
+    """Finds damaged refs and objects, and missing LFS objects, in all repositories."""
+    paths = sorted((data_dir / "git").glob("[!.]*.git"))
+    with Wait("reading repositories") as wait:
+        for count, path in enumerate(paths):
+            wait.count(count, len(paths), f"done, now {path.name}")
+            with contextlib.suppress(FileNotFoundError):  # deleted or renamed meanwhile
+                file_problems = dict.fromkeys([*_check_head(path), *_check_refs(path), *_check_packs(path)])
+                yield from file_problems
+                if all(problem.is_warning for problem in file_problems):  # otherwise git would only repeat them
+                    yield from _check_objects(path)
+                yield from _check_lfs(path, data_dir / "artifacts")
+
+
+def _check_head(path: Path) -> Iterator[Problem]:
+    head = path / "HEAD"
+    content = os.fsdecode(head.read_bytes()) if head.exists() else ""
+    if path.exists() and not content.startswith("ref: refs/heads/"):
+        yield Problem(
+            f"{head} is damaged: expected the name of a branch, found {content[:50]!r}", repositories.HEAD_FIX
+        )
+        return
+    ref = content.removeprefix("ref: ").strip()
+    with contextlib.suppress(DamagedFileError):  # `_check_refs` reports it
+        if any((path / "logs" / "refs" / "heads").glob("*")) and not repositories.read_refs(path, [ref]):
+            yield Problem(f"{head} names {ref!r}, which does not exist", repositories.HEAD_FIX, is_warning=True)
+
+
+def _check_packs(path: Path) -> Iterator[Problem]:
+    """Finds damaged packs and their indexes. Each ends with the SHA-1 of its content; `git fsck` may not name the file."""
+    for file in sorted((path / "objects" / "pack").glob("pack-*")):
+        with contextlib.suppress(FileNotFoundError):  # a repack has deleted it meanwhile
+            if file.suffix in _PACK_SUFFIXES and not _has_valid_trailer(file):
+                yield Problem(f"{file} is damaged: its checksum does not match", repositories.REPOSITORY_FIX)
+
+
+def _has_valid_trailer(path: Path) -> bool:
+    hasher = hashlib.sha1(usedforsecurity=False)
+    with path.open("rb") as file:
+        remaining_bytes = os.fstat(file.fileno()).st_size - hasher.digest_size
+        while remaining_bytes > 0 and (chunk := file.read(min(remaining_bytes, 1 << 20))):
+            hasher.update(chunk)
+            remaining_bytes -= len(chunk)
+        return file.read() == hasher.digest()
+
+
+def _check_refs(path: Path) -> Iterator[Problem]:
+    """Finds refs that cannot be read, and refs that were lost."""
+    published = push_events.PublishedState()
+    with contextlib.suppress(FileNotFoundError, DamagedFileError):
+        published = push_events.PUBLISHED.verify(path / repositories.PUBLISHED_FILE)
+    existing = {ref for ref, position in published.refs.items() if position.commit != reflog.NO_COMMIT}
+    loose = {str(file.relative_to(path)) for file in (path / "refs").rglob("*") if file.is_file()}
+    for ref in sorted(existing | loose):
+        try:
+            if not repositories.read_refs(path, [ref]) and ref not in loose:
+                repositories.require_deleted(path, ref)
+        except DamagedFileError as error:
+            yield Problem(f"{error.path} is damaged: {error.reason}", error.fix)
+
+
+def _check_objects(path: Path) -> Iterator[Problem]:
+    """Runs `git fsck`, which reads all objects and follows all refs."""
+    result = _run_fsck(path)
+    if result.returncode:
+        result = _run_fsck(path)  # a repack may have moved objects meanwhile
+    if result.returncode and path.exists():
+        lines = dict.fromkeys([*result.stderr.splitlines(), *result.stdout.splitlines()])
+        details = ", ".join([line for line in lines if not line.startswith("notice:")][:_ERROR_LINES_MAX])
+        yield Problem(f"{path} is damaged, git says: {details}", repositories.REPOSITORY_FIX)
+
+
+def _run_fsck(path: Path) -> subprocess.CompletedProcess[str]:
+    arguments = ["git", f"--git-dir={path}", "fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"]
+    environment = command.build_base_environment()
+    return subprocess.run(arguments, env=environment, capture_output=True, text=True, errors="replace", check=False)
+
+
+def _check_lfs(path: Path, objects_dir: Path) -> Iterator[Problem]:
+    for marker in sorted((path / "sixfold" / "lfs").glob("*")):
+        if OID.fullmatch(marker.name) and not (objects_dir / marker.name).exists() and marker.exists():
+            description = f"{objects_dir / marker.name} is missing, an LFS object of {path.name}"
+            yield Problem(description, "upload it again from a clone: git lfs push --all origin")

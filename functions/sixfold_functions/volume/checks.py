@@ -1,0 +1,77 @@
+"""The checks of volumes that `sixfold doctor --deep` runs. They change nothing, and need no keys."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+from sixfold.capability import Problem
+from sixfold.files import object_store
+from sixfold.waits import Wait
+from sixfold_functions.volume import settings
+from sixfold_functions.volume.backup import archive, verify
+from sixfold_functions.volume.storage import frames, index, segment_cipher
+
+
+def check_nodes(data_dir: Path) -> Iterator[Problem]:
+    """Finds damaged segments and indexes of the storage nodes in `data_dir`."""
+    directories = sorted((data_dir / "volume").glob("[!_]*/*/"))
+    with Wait("reading storage nodes") as wait:
+        for count, directory in enumerate(directories):
+            volume, node = directory.parent.name, directory.name
+            wait.count(count, len(directories), f"done, now {node} of volume {volume}")
+            fix = (
+                f"run `sixfold volume scrub {node} --volume {volume}`, which repairs it from the other nodes; "
+                f"if the node does not start, move {directory} away and start it again"
+            )
+            for path, reason in _find_damage(directory):
+                yield Problem(f"{path} is damaged: {reason}", fix)
+
+
+def _find_damage(directory: Path) -> Iterator[tuple[Path, str]]:
+    segments = sorted(directory.glob(f"*{frames.SUFFIX}"))
+    for path in segments:
+        with contextlib.suppress(FileNotFoundError):  # the node has deleted it meanwhile
+            if reason := _check_segment(path.read_bytes(), is_newest=path == segments[-1], is_only=len(segments) == 1):
+                yield path, reason
+    with contextlib.suppress(FileNotFoundError):
+        if (number := index.find_damaged_row(directory / "index")) is not None:
+            yield directory / "index", f"the checksum of row {number} does not match"
+
+
+def _check_segment(data: bytes, *, is_newest: bool, is_only: bool) -> str:
+    """Returns why a segment is damaged; empty if it is not. The node may be writing the end of the newest one."""
+    if not data:
+        return "it is empty" if is_only or not is_newest else ""
+    is_chunked = data.startswith(segment_cipher.MAGIC)
+    position, last_frame = len(segment_cipher.MAGIC) if is_chunked else 0, None
+    while position < len(data):
+        last_frame = frames.decode(data, position)
+        if last_frame is None:
+            is_being_written = is_newest and _is_incomplete(data, position)
+            return "" if is_being_written else f"the frame at byte {position} is invalid"
+        position += last_frame.size
+    is_sealed = last_frame is not None and last_frame.entries[0].kind is frames.EntryKind.SEALED
+    return "" if is_sealed or is_newest or is_chunked else "its end is missing"
+
+
+def _is_incomplete(data: bytes, position: int) -> bool:
+    """Whether the frame at `position` is the last one, and reaches beyond the end of `data`."""
+    head = data[position : position + frames.HEAD_BYTES]
+    is_short = len(head) < frames.HEAD_BYTES or position + frames.parse_length(head) > len(data)
+    return is_short and frames.find_next_frame(data, position) is None
+
+
+def check_backups(data_dir: Path) -> Iterator[Problem]:
+    """Finds damaged objects in the backups of volumes that are stored in `data_dir`."""
+    directory = settings.get_default_directory(data_dir).absolute()
+    if not directory.exists():
+        return
+    store = object_store.DirectoryStore(directory)
+    fix = "keep the system running, which replaces it while storage nodes have its records; or put it back from a copy"
+    with Wait("reading backups of volumes") as wait:
+        for volume in archive.list_volumes(store):
+            wait.update(volume)
+            for finding in verify.verify(archive.Archive(store, volume), decrypt=False).findings:
+                yield Problem(f"{directory / volume / finding.object}: {finding.problem}", fix)

@@ -1,0 +1,76 @@
+"""The checks of `sixfold doctor --deep` for the data that the runtime stores. They change nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from sixfold import bus, capability, credentials
+from sixfold.capability import Problem
+from sixfold.catalog import Catalog
+from sixfold.files import state_file
+from sixfold.waits import Wait
+
+_DIGEST_PATTERN = "[0-9a-f]" * 64
+
+
+def check_log(data_dir: Path) -> Iterator[Problem]:
+    """Finds damage in the embedded log."""
+    with Wait("reading the log") as wait:
+        try:
+            bus.verify_log(data_dir, lambda read_bytes, total_bytes: wait.count(read_bytes, total_bytes, "bytes"))
+        except bus.BusError as error:
+            yield Problem.from_error(error)
+
+
+def check_state_files(data_dir: Path, catalog: Catalog) -> Iterator[Problem]:
+    """Finds damaged state files. One that Sixfold can re-create is only a warning."""
+    references = [reference for provider in catalog.capabilities for reference in provider.state_files]
+    with Wait("reading state files") as wait:
+        for reference in (*state_file.RUNTIME, *references):
+            kind: state_file.StateFile[Any] = capability.resolve(reference)
+            wait.update(kind.pattern)
+            for path in sorted(data_dir.glob(kind.pattern)):
+                yield from _check_state_file(kind, path)
+
+
+def _check_state_file(kind: state_file.StateFile[Any], path: Path) -> Iterator[Problem]:
+    if path.name.startswith(".") or path.suffix == ".lock":  # a temporary file, or a lock beside the file
+        return
+    try:
+        kind.verify(path)
+    except (FileNotFoundError, IsADirectoryError):
+        return
+    except OSError as error:
+        yield Problem(f"cannot read {path}: {error.strerror}", "check the disk and the file's permissions")
+    except state_file.DamagedFileError as error:
+        is_recreated = kind.on_damage == "recreate"
+        fix = "check the disk; Sixfold re-creates the file when it needs it" if is_recreated else kind.fix
+        yield Problem(f"{path} is damaged: {error.reason}", fix, is_warning=is_recreated)
+
+
+def check_tokens(data_dir: Path) -> Iterator[Problem]:
+    """Finds tokens that differ from the digests that were stored with them."""
+    for path in sorted((data_dir / credentials.DIRECTORY).glob("*.token")):
+        try:
+            credentials.verify_token(path)
+        except credentials.CredentialError as error:
+            yield Problem.from_error(error)
+
+
+def check_artifacts(data_dir: Path) -> Iterator[Problem]:
+    """Finds artifacts and LFS objects whose content does not have the SHA-256 that is their name."""
+    paths = sorted((data_dir / "artifacts").glob(_DIGEST_PATTERN))
+    fix = "restore it from a backup, run its build again, or upload it with `git lfs push --all origin`"
+    with Wait("reading artifacts and LFS objects") as wait:
+        for count, path in enumerate(paths):
+            wait.count(count, len(paths), "files")
+            try:
+                with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                    if hashlib.file_digest(file, "sha256").hexdigest() != path.name:
+                        yield Problem(f"{path} is damaged: its content has another SHA-256", fix)
+            except OSError as error:
+                yield Problem(f"cannot read {path}: {error.strerror}", f"check the disk, then {fix}")
