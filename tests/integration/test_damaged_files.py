@@ -70,8 +70,7 @@ async def use_system(data_dir: Path, work: Path) -> None:
         await shell.call("kms", "create-key", "--alias", "alias/payments")
         await shell.call("volume", "append", "--count", "10")
         development_issuer.create(data_dir, "local")
-        digest = await repositories.lfs.objects.put(b"a large file")
-        await repositories.lfs.put(repositories.path("web"), digest, 12, repositories.lfs.objects.open(digest))
+        await repositories.lfs.objects.put(repositories.lfs.get_owner(repositories.path("web")), b"a large file")
         await shell.call("pipeline", "show", "web", "--commit", commit, "--follow")
         await eventually(lambda: any(data_dir.glob("backups/default/redo/*/0*")), "the volume has a backup")
         assert await run_doctor(data_dir) == "", "a running system has no damage"
@@ -119,7 +118,7 @@ async def read_log(data_dir: Path) -> list[changes.Page]:
 def build_readers(data_dir: Path) -> dict[str, Reader]:
     """Returns the code that reads the files, by the start of their paths."""
     repositories, objects = GitRepositories(data_dir), content_store.DirectoryObjects(data_dir / "artifacts")
-    digests = sorted(path.name for path in objects.directory.glob("[0-9a-f]" * 64))
+    claims = objects.list_claims()
     instance = StateDirectory(data_dir / "deploy" / "instances" / "i-1")
     group = next(instance.path.glob("revisions/*")).name
 
@@ -132,7 +131,7 @@ def build_readers(data_dir: Path) -> dict[str, Reader]:
         return credentials.Verifier(data_dir).find_principal(token)
 
     async def read_artifacts() -> object:
-        return [await objects.get(digest) for digest in digests]
+        return [await objects.get(claim.owner, claim.digest) for claim in claims]
 
     blocking: dict[str, Callable[[], object]] = {
         "git": read_git,

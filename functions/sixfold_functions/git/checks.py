@@ -14,14 +14,13 @@ from sixfold.files.state_file import DamagedFileError
 from sixfold.waits import Wait
 from sixfold_functions.git import push_events, reflog
 from sixfold_functions.git.storage import command, repositories
-from sixfold_functions.git.storage.lfs import OID
 
 _ERROR_LINES_MAX = 5
 _PACK_SUFFIXES = (".pack", ".idx", ".rev", ".bitmap")
 
 
 def problems(data_dir: Path) -> Iterator[Problem]:
-    """Finds damaged refs and objects, and missing LFS objects, in all repositories."""
+    """Finds damaged refs and objects in all repositories."""
     paths = sorted((data_dir / "git").glob("[!.]*.git"))
     with Wait("reading repositories") as wait:
         for count, path in enumerate(paths):
@@ -31,7 +30,6 @@ def problems(data_dir: Path) -> Iterator[Problem]:
                 yield from file_problems
                 if all(problem.is_warning for problem in file_problems):  # otherwise git would only repeat them
                     yield from _check_objects(path)
-                yield from _check_lfs(path, data_dir / "artifacts")
 
 
 def _check_head(path: Path) -> Iterator[Problem]:
@@ -96,10 +94,3 @@ def _run_fsck(path: Path) -> subprocess.CompletedProcess[str]:
     arguments = ["git", f"--git-dir={path}", "fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"]
     environment = command.build_base_environment()
     return subprocess.run(arguments, env=environment, capture_output=True, text=True, errors="replace", check=False)
-
-
-def _check_lfs(path: Path, objects_dir: Path) -> Iterator[Problem]:
-    for marker in sorted((path / "sixfold" / "lfs").glob("*")):
-        if OID.fullmatch(marker.name) and not (objects_dir / marker.name).exists() and marker.exists():
-            description = f"{objects_dir / marker.name} is missing, an LFS object of {path.name}"
-            yield Problem(description, "upload it again from a clone: git lfs push --all origin")

@@ -11,7 +11,7 @@ from typing import Any
 from sixfold import bus, capability, credentials
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog
-from sixfold.files import state_file
+from sixfold.files import content_store, state_file
 from sixfold.waits import Wait
 
 _DIGEST_PATTERN = "[0-9a-f]" * 64
@@ -62,8 +62,9 @@ def check_tokens(data_dir: Path) -> Iterator[Problem]:
 
 
 def check_artifacts(data_dir: Path) -> Iterator[Problem]:
-    """Finds artifacts and LFS objects whose content does not have the SHA-256 that is their name."""
-    paths = sorted((data_dir / "artifacts").glob(_DIGEST_PATTERN))
+    """Finds artifacts and LFS objects that are missing, or whose content does not have the SHA-256 that is their name."""
+    objects = content_store.DirectoryObjects(data_dir / content_store.DIRECTORY)
+    paths = sorted(objects.directory.glob(_DIGEST_PATTERN))
     fix = "restore it from a backup, run its build again, or upload it with `git lfs push --all origin`"
     with Wait("reading artifacts and LFS objects") as wait:
         for count, path in enumerate(paths):
@@ -74,3 +75,7 @@ def check_artifacts(data_dir: Path) -> Iterator[Problem]:
                         yield Problem(f"{path} is damaged: its content has another SHA-256", fix)
             except OSError as error:
                 yield Problem(f"cannot read {path}: {error.strerror}", f"check the disk, then {fix}")
+    missing_claims = {claim for claim in objects.list_claims() if not (objects.directory / claim.digest).exists()}
+    for claim in missing_claims.intersection(objects.list_claims()):  # a collection deletes the object first
+        description = f"{objects.directory / claim.digest} is missing, an object of {claim.owner.kind} {claim.owner.id}"
+        yield Problem(description, fix)
