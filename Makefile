@@ -109,7 +109,7 @@ bench-deploy: $(STAMP) ## Measure releases under load, deployments a minute, a l
 bench-git: $(STAMP) ## Measure pushes, merges and builds against Gitea, pushes to deployments, and crashes (10 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.git
 
-bench-retention: $(STAMP) ## Check that artifacts stop growing: 200 executions of 5 MB with a retention of ten (5 minutes)
+bench-retention: $(STAMP) ## Check that artifacts stop growing: 200 executions of 5 MB with a retention of ten (10 minutes)
 	$(BIN)/python -m bench.git.retention
 
 bench-mysql: $(STAMP) ## Measure MySQL against MariaDB with a semi-synchronous replica, crashes, restores and clients (20 minutes; docs/benchmarks.md)

@@ -1,7 +1,7 @@
 """Measures whether the artifacts of a pipeline stop growing: `make bench-retention`.
 
-A pipeline with a retention of ten executions builds 5 MB of new content, and deploys it to a real agent. The sizes are
-read after the gateway's next automatic collection. The last line of the output is one JSON object.
+A pipeline with a retention of ten executions builds 5 MB of new content, and deploys it to a real agent. The first size is
+read after `sixfold gc`, the second after the gateway's next automatic collection. The last line of the output is one JSON object.
 """
 
 from __future__ import annotations
@@ -88,9 +88,11 @@ async def measure() -> dict[str, float]:
             if number == 1:
                 await system.run("pipeline", "retention", "web", str(RETENTION))
             if number in (EARLY, LATE):
-                await _wait_for_collection(system)
+                await (system.run("gc") if number == EARLY else _wait_for_collection(system))
                 figures[f"artifacts_after_{number}_mb"] = _measure_mb(system, "artifacts")
                 figures[f"agent_after_{number}_mb"] = _measure_mb(system, "deploy/instances")
+            if number % EARLY == 0:
+                print(f"{number} executions: {figures}", file=sys.stderr)
         await process.resources.close()
     return {**figures, "ratio": figures[f"artifacts_after_{LATE}_mb"] / figures[f"artifacts_after_{EARLY}_mb"]}
 
