@@ -4,18 +4,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from examples.demo import system
 from tests.conftest import missing
 from tests.integration.test_push_to_deploy import sixfold
 from tests.support import programs
 from tests.support.checkout import Checkout
 from tests.support.tree import ProcessTree
+
+
+async def add_aws_calls(tree: ProcessTree, checkout: Checkout) -> None:
+    """Makes the build and a deployment script call the gateway with boto3, each with its role."""
+    call = f"{sys.executable} -c 'import boto3; boto3.client(\"sts\").get_caller_identity()'"
+    policy = checkout.directory / "policy.json"
+    policy.write_text(
+        json.dumps({"Version": "2012-10-17", "Statement": {"Effect": "Allow", "Action": "*", "Resource": "*"}})
+    )
+    await sixfold(tree, "role", "create", "builder", "--for-pipeline", "web", "--policy", str(policy))
+    await sixfold(tree, "role", "create", "server", "--for-instances", "--policy", str(policy))
+    await sixfold(tree, "deploy", "associate-profile", "server", "i-1")
+    pipeline_file, script = checkout.directory / "pipeline.yaml", checkout.service / "scripts" / "validate.sh"
+    pipeline = yaml.safe_load(pipeline_file.read_text()) | {"role": "builder"}
+    pipeline["on"] = pipeline.pop(True)  # YAML 1.1 reads `on` as a boolean
+    pipeline["stages"][0]["actions"][0]["commands"].append(call)
+    pipeline_file.write_text(json.dumps(pipeline))
+    script.write_text(script.read_text().replace("set -eu\n", f'set -eu\n[ "$INSTANCE_ID" != i-1 ] || {call}\n', 1))
 
 
 @pytest.mark.slow
@@ -35,10 +55,11 @@ async def test_a_push_is_deployed_over_tls(tmp_path: Path) -> None:
         await checkout.git("lfs", "install", "--local")
         await checkout.git("lfs", "track", "*.bin")
         (checkout.directory / "large.bin").write_bytes(bytes(100_000))
-        commit = await checkout.commit("A large file")
+        await add_aws_calls(tree, checkout)
+        commit = await checkout.commit("A large file, and calls with boto3")
         await checkout.push(tree.data_dir, "sixfold")
         execution = await sixfold(tree, "pipeline", "show", "web", "--commit", commit, "--follow")
-        assert execution["status"] == "Succeeded"
+        assert execution["status"] == "Succeeded", execution
         assert (await sixfold(tree, "status"))["functions"]
         assert await sixfold(tree, "pr", "list", "--repo", "web") == []
 

@@ -8,6 +8,7 @@ credential that has logged in from that address before.
 from __future__ import annotations
 
 import collections
+import functools
 import ipaddress
 import re
 from collections.abc import Hashable
@@ -36,6 +37,7 @@ ENTRIES_MAX = 10_000
 """Maximum size of each table. One more entry removes the one that was written longest ago."""
 _LOG_INTERVAL_S = 60.0
 _ACCESS_KEY_CHARS_MAX = 128
+_SIGNATURE_CHARS = 64
 _SIGNED_PASSWORD = re.compile(r"\d{8}T\d{6}Z[0-9a-f]{64}")
 """A password of Git that is a signature. Its user name is an access key."""
 
@@ -172,19 +174,27 @@ def _parse_login(scope: Scope) -> _Login | None:
             break
     if not header and not is_presigned(scope):
         return None
-    network = to_network(scope["client"][0]) if scope.get("client") else ""
-    access_key = _parse_access_key(header)[:_ACCESS_KEY_CHARS_MAX]
-    if access_key:
-        return _Login(network, access_key, hash((network, "access key", access_key)))
+    address = scope["client"][0] if scope.get("client") else ""
+    is_signed = header.startswith(sigv4.ALGORITHM) and len(header) <= sigv4.CACHED_CHARS_MAX
+    if is_signed and (login := _parse_signed_login(address, header[:-_SIGNATURE_CHARS])):
+        return login
+    user, password = auth.parse_basic_auth(header)
+    if user and _SIGNED_PASSWORD.fullmatch(password):
+        return _build_key_login(address, user.partition("%")[0])
+    network = to_network(address)
     return _Login(network, "", hash((network, "token", header or scope["query_string"])))
 
 
-def _parse_access_key(header: str) -> str:
-    """Returns the access key that has signed an Authorization header; empty if the header has a token."""
-    if header.startswith(sigv4.ALGORITHM):
-        try:
-            return sigv4.parse(header).access_key
-        except sigv4.SignatureError:
-            return ""
-    user, password = auth.parse_basic_auth(header)
-    return user.partition("%")[0] if _SIGNED_PASSWORD.fullmatch(password) else ""
+@functools.lru_cache(maxsize=sigv4.CACHE_ENTRIES_MAX)
+def _parse_signed_login(address: str, header_start: str) -> _Login | None:
+    """`header_start` is an Authorization header without its signature, so it is the same in a client's requests."""
+    try:
+        signed = sigv4.parse(header_start + "0" * _SIGNATURE_CHARS)
+    except sigv4.SignatureError:
+        return None
+    return _build_key_login(address, signed.access_key)
+
+
+def _build_key_login(address: str, access_key: str) -> _Login:
+    network = to_network(address)
+    return _Login(network, access_key[:_ACCESS_KEY_CHARS_MAX], hash((network, "access key", access_key)))

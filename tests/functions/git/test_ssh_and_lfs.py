@@ -35,6 +35,7 @@ from tests.support.waiting import eventually
 from sixfold.bus.base import BusUnavailableError
 from sixfold.files import system_file
 from sixfold.files.content_store import Owner
+from sixfold.gateway import login_limit
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.catalog import Kind
 from sixfold_functions.git import catalog, settings
@@ -355,3 +356,29 @@ async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path
         second = ssh_access.ANNOUNCEMENT.verify(announcement)
         assert second["host_key"] == first["host_key"]
         assert (await team.run_command("clone-url", "web", "--ssh"))["clone_url"] == f"{second['url']}/git/web"
+
+
+async def test_after_failed_ssh_logins_only_unknown_keys_wait(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    ben, sleep, delays = await team.create_person(may("GitPull")), team.system.clock.sleep, list[float]()
+    monkeypatch.setattr(login_limit, "FAILURES_MAX", 1)
+    monkeypatch.setattr(login_limit, "FAILURE_INTERVAL_S", 30.0)
+    monkeypatch.setattr(login_limit, "DELAY_S", 0.000123)
+
+    async def record_sleep(seconds: float) -> None:
+        if seconds == login_limit.DELAY_S:
+            delays.append(seconds)
+        await sleep(seconds)
+
+    async def is_delayed() -> bool:
+        keys = [asyncssh.generate_private_key("ssh-ed25519")]
+        with pytest.raises(asyncssh.PermissionDenied):
+            await asyncssh.connect(
+                "127.0.0.1", team.port, config=None, username="git", known_hosts=None, client_keys=keys, agent_path=None
+            )
+        return bool(delays)
+
+    monkeypatch.setattr(team.system.clock, "sleep", record_sleep)
+    await eventually(is_delayed, "an unknown key is rejected with a delay")
+    delays.clear()
+    async with team.connect(ben):
+        assert not delays
