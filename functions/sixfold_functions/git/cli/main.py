@@ -176,8 +176,6 @@ def login(
         Path | None,
         typer.Option(
             "--ca-file",
-            exists=True,
-            dir_okay=False,
             envvar=trust.CA_FILE,
             help="The gateway's certificate authority, as `sixfold tls ca` prints it there.",
         ),
@@ -207,7 +205,8 @@ def login(
     private_files.make_directory(directory)
     private_files.replace(path, secret.encode())
     changes = _build_credential_config(url, access_key, path)
-    if ca_file is not None:
+    if ca_file is not None and url.startswith("https:"):
+        trust.create_context(url, None, ca_file=str(ca_file))  # rejects a file without certificates
         ca_copy = path.with_suffix(".pem")
         private_files.replace(ca_copy, ca_file.read_bytes())
         changes.append([f"http.{url}.sslCAInfo", str(ca_copy)])
