@@ -102,17 +102,22 @@ async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs)
         await asyncio.gather(task, return_exceptions=True)
 
 
-def prune(data_dir: Path, now_s: float) -> None:
-    """Deletes the directories of old builds, unless they are still running. Also deletes old temporary files."""
+def prune(data_dir: Path, compute_cutoff_ms: Callable[[int], int]) -> None:
+    """Deletes the directories of old builds, unless they are still running. Also deletes old temporary files.
+
+    `compute_cutoff_ms` is that of the clock guard.
+    """
+    scratch_cutoff_s = compute_cutoff_ms(_SCRATCH_RETENTION_S * 1000) / 1000
+    cutoff_s = compute_cutoff_ms(RETENTION_S * 1000) / 1000
     for changed_s, directory in list_newest_first(get_scratch_directory(data_dir)):
-        if now_s - changed_s > _SCRATCH_RETENTION_S:
+        if changed_s < scratch_cutoff_s:
             remove(directory)
     total = 0
     for count, (changed_s, directory) in enumerate(list_newest_first(_get_root(data_dir) / "builds"), 1):
         for name in (LOG, TESTS):
             with contextlib.suppress(FileNotFoundError):
                 total += (directory / name).stat().st_size
-        if count > RETAINED_BUILDS_MAX or total > RETENTION_BYTES or now_s - changed_s > RETENTION_S:
+        if count > RETAINED_BUILDS_MAX or total > RETENTION_BYTES or changed_s < cutoff_s:
             lock = FileLock(directory / LOCK)
             with contextlib.suppress(LockHeldError, FileNotFoundError):
                 lock.acquire()

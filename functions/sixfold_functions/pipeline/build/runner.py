@@ -83,7 +83,7 @@ async def prune_if_due(ctx: Context) -> None:
     prune_state = await ctx.resource(_PruneState)
     if ctx.clock.monotonic() - prune_state.at_s >= PRUNE_INTERVAL_S:
         prune_state.at_s = ctx.clock.monotonic()
-        await asyncio.to_thread(directories.prune, ctx.data_dir, ctx.clock.now())
+        await asyncio.to_thread(directories.prune, ctx.data_dir, ctx.process.clock_guard.compute_cutoff_ms)
 
 
 @dataclass

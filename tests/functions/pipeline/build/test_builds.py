@@ -266,7 +266,7 @@ def test_old_builds_are_deleted_unless_they_run(tmp_path: Path, monkeypatch: pyt
         ("RETAINED_BUILDS_MAX", 1, "04"),
     ):
         monkeypatch.setattr(directories, limit, value)
-        directories.prune(tmp_path, 100)
+        directories.prune(tmp_path, lambda age_ms: 100_000 - age_ms)
         assert "".join(sorted(os.listdir(directory.parent))) == remaining
     running.release()
 
