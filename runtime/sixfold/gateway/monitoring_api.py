@@ -60,7 +60,7 @@ class VerboseHealth(msgspec.Struct, frozen=True, kw_only=True):
     processes: dict[str, str]
     functions: list[function_status.FunctionStatus]
     problems: list[str]
-    """Why services cannot work."""
+    """Why services cannot work, and a large step of the clock in the last day."""
 
 
 class MonitoringApi:
@@ -163,7 +163,8 @@ class MonitoringApi:
             return self._cached[1], self._cached[2]
 
     async def _find_problems(self) -> list[str]:
-        problems = []
+        step = self._process.clock_guard.find_recent_step()
+        problems = [step.describe()] if step else []
         for check in self._health_checks:
             try:
                 await check()

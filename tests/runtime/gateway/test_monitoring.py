@@ -14,6 +14,7 @@ from tests.support import waiting
 from sixfold import bus, errors
 from sixfold import clock as clocks
 from sixfold.catalog import SAMPLES, load_catalog
+from sixfold.clock_guard import ClockGuard
 from sixfold.errors import UnknownNameError
 from sixfold.gateway import monitoring_api, problems
 from sixfold.gateway.function_monitor import STATUS_CACHE_TTL_S
@@ -30,6 +31,7 @@ from sixfold.gateway.function_status import (
 from sixfold.gateway.routes import Gateway
 from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
+from sixfold.testing import ManualClock
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_events.types.volume import NodeStatus, VolumeStatusChanged
 
@@ -48,6 +50,27 @@ def report(process: str = "p", *, stopped: bool = False, at_ms: int = NOW_MS, **
         batch_bounds=[1, 10],
         functions=[FunctionReport(**{"function": "f", **counts})],
     )
+
+
+async def test_health_reports_a_step_of_the_clock_until_it_is_confirmed(
+    gateway: RunningGateway, clock: LateClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check_health() -> tuple[int, str, list[str]]:
+        clock.ahead_s += 1  # the last result is cached
+        response = await gateway.operator.get("/health?verbose")
+        return response.status_code, response.json()["status"], response.json()["problems"]
+
+    wall_clock = ManualClock()
+    guard = ClockGuard(None, wall_clock)
+    monkeypatch.setattr(gateway.process, "clock_guard", guard)
+    guard.observe()
+    wall_clock.suspend(86400)
+    assert await check_health() == (200, "ok", [])
+    wall_clock.step(-3600)
+    problem = "the clock moved back from 2014-11-13T17:00:00Z to 2014-11-13T16:00:00Z"
+    assert await check_health() == (200, "degraded", [problem])
+    guard.confirm()
+    assert await check_health() == (200, "ok", [])
 
 
 async def test_health_depends_on_the_bus(gateway: RunningGateway) -> None:
