@@ -302,7 +302,8 @@ WITHOUT_ROW = {
         ReplicateKey CreateGrant CreateCommit CreateUnreferencedMergeCommit CreatePullRequest CreateDeployment""",
     "it is part of another resource": """PutUserPolicy PutGroupPolicy PutRolePolicy PutUserPermissionsBoundary
         PutRolePermissionsBoundary PutKeyPolicy CreateBranch PutFile PutCommentReaction CreatePullRequestApprovalRule
-        PutRepositoryTriggers RegisterApplicationRevision PutConnection""",
+        PutRepositoryTriggers RegisterApplicationRevision""",
+    "test_connections.py deletes and re-creates its mirror": "PutConnection",
     "it is a setting that others choose by name": """CreateDeploymentConfig CreateFleet CreateLoadBalancer
         PutGitHubAccountToken""",
     "it is a command's form of a kind above": "PutDeploymentGroup RegisterAgent PutAlarmQuery",
@@ -640,6 +641,20 @@ def deployments(cloud: Cloud, name: str) -> Probe:
 def instance_tags(cloud: Cloud, name: str) -> Probe:
     cloud.api.add_tags_to_on_premises_instances(instanceNames=[name], tags=IAM_TAGS)
     return lambda instance: cloud.api.get_on_premises_instance(instanceName=instance)["instanceInfo"]["tags"]
+
+
+@reference("RegisterOnPremisesInstance")
+def agent_command(cloud: Cloud, name: str) -> Probe:
+    async def poll(instance: str) -> Any:
+        async with cloud.system.client(instance, name) as agent:
+            return (await agent.get(f"/deploy/agents/{instance}/commands", params={"after": -1})).json()
+
+    cloud.loop.call(poll, name)
+    group = in_application(unique("group"))
+    cloud.api.create_deployment_group(**group, serviceRoleArn=cloud.role, autoScalingGroups=[name])
+    deployment_id = cloud.create(group, {"appspec.yml": "version: 0.0\nos: linux\n"})
+    cloud.wait_until(lambda: cloud.loop.call(poll, name)["commands"], f"{deployment_id} has a command")
+    return lambda instance: cloud.loop.call(poll, instance)["commands"]
 
 
 @reference("PutMetricAlarm")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import dataclasses
+import json
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -75,6 +76,17 @@ async def test_invoke_returns_the_result_the_outputs_and_the_rows() -> None:
     assert (output["partitionkey"], output["causationid"]) == ("ada", invocation.event_id)
     with pytest.raises(UsageError, match="needs a bus"):
         await invoke(thank, Bought(who="ada", cents=1), process=create_offline_process(), emit=True)
+
+
+async def test_the_ids_of_outputs_depend_on_the_source_and_the_id_of_the_event() -> None:
+    output_ids = []
+    for source, event_id in (("/a", "1"), ("/a", "1"), ("/b", "1"), ("/a/b", "1"), ("/a", "b/1")):
+        data = {"who": "ada", "cents": 5}
+        event = {"specversion": "1.0", "type": "bought", "id": event_id, "source": source, "data": data}
+        invocation = await invoke(thank, json.dumps(event), process=create_offline_process())
+        output_ids.append(invocation.outputs[0]["id"])
+    assert output_ids[0] == output_ids[1]
+    assert len(set(output_ids)) == 4
 
 
 @pytest.mark.parametrize(
