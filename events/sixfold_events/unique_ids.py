@@ -17,7 +17,10 @@ For a pipeline of the API, it is the name. Such a pipeline cannot be renamed, an
 """
 DeploymentGroupId = NewType("DeploymentGroupId", str)
 """The UUID of a deployment group."""
+InstanceId = NewType("InstanceId", str)
+"""The ARN of an instance, which ends with a random suffix."""
 
+NO_INSTANCE = InstanceId("")
 NO_PRINCIPAL = PrincipalId("")
 NO_REPOSITORY = RepositoryId("")
 NO_PIPELINE = PipelineId("")

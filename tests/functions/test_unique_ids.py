@@ -644,17 +644,20 @@ def instance_tags(cloud: Cloud, name: str) -> Probe:
 
 
 @reference("RegisterOnPremisesInstance")
-def agent_command(cloud: Cloud, name: str) -> Probe:
-    async def poll(instance: str) -> Any:
+def artifact_of_a_command(cloud: Cloud, name: str) -> Probe:
+    async def call(instance: str, path: str, report: Json | None = None) -> int:
         async with cloud.system.client(instance, name) as agent:
-            return (await agent.get(f"/deploy/agents/{instance}/commands", params={"after": -1})).json()
+            return (await (agent.post(path, json=[report]) if report else agent.get(path))).status_code
 
-    cloud.loop.call(poll, name)
+    cloud.loop.call(call, name, f"/deploy/agents/{name}/commands")
     group = in_application(unique("group"))
     cloud.api.create_deployment_group(**group, serviceRoleArn=cloud.role, autoScalingGroups=[name])
     deployment_id = cloud.create(group, {"appspec.yml": "version: 0.0\nos: linux\n"})
-    cloud.wait_until(lambda: cloud.loop.call(poll, name)["commands"], f"{deployment_id} has a command")
-    return lambda instance: cloud.loop.call(poll, instance)["commands"]
+    command = json.loads(cloud.loop.call(cloud.system.wait_for_command, deployment_id).payload)
+    report = {member: command[member] for member in ("group_id", "deployment_id", "command_id")}
+    cloud.loop.call(call, name, f"/deploy/agents/{name}/reports", {**report, "status": "Failed"})
+    cloud.wait_for_status(deployment_id, "Failed")
+    return lambda instance: cloud.loop.call(call, instance, f"/deploy/artifacts/{command['artifact']}") == 200
 
 
 @reference("PutMetricAlarm")

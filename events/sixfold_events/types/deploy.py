@@ -12,7 +12,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold_events.event import Event
-from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, DeploymentGroupId
+from sixfold_events.unique_ids import NO_DEPLOYMENT_GROUP, NO_INSTANCE, DeploymentGroupId, InstanceId
 
 # Parts of several events.
 
@@ -345,7 +345,7 @@ class TrafficChangeRequested(Event, topic="deploy.traffic", key="balancer"):
     command_id: str = ""
 
 
-class AgentCommandIssued(Event, topic="deploy.commands", key="instance"):
+class AgentCommandIssued(Event, topic="deploy.commands", key="instance", version=2):
     """A command for the agent of one instance. The agent trusts only the signed payload."""
 
     instance: str
@@ -360,3 +360,5 @@ class AgentCommandIssued(Event, topic="deploy.commands", key="instance"):
     signature: bytes
     """Ed25519 signature with the system's deployment key."""
     expires_at_ms: int
+    instance_id: InstanceId = NO_INSTANCE
+    """Distinguishes the instance from a later one with the same name."""

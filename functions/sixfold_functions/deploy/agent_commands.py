@@ -50,6 +50,7 @@ async def sign(
                 payload=payload,
                 signature=signature,
                 expires_at_ms=command.expires_at_ms,
+                instance_id=deploy_catalog.get_instance_id(instance),
             )
         )
     return issued

@@ -12,6 +12,7 @@ from sixfold.errors import UsageError
 from sixfold.gateway.aws import account
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeployCatalogChanged
+from sixfold_events.unique_ids import NO_INSTANCE, InstanceId
 from sixfold_functions.catalog import Change as Change
 from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.deploy.entries import (
@@ -99,6 +100,10 @@ class Catalog(Entries):
             names = ", ".join(sorted(self.balancers)) or "none"
             raise UsageError(f"there is no load balancer {name!r}; expected one of: {names}")
         return self.balancers[name]
+
+    def get_instance_id(self, instance: str) -> InstanceId:
+        """Returns the unique id of an instance; empty if it does not exist."""
+        return InstanceId(self.instances[instance].arn) if instance in self.instances else NO_INSTANCE
 
     def address(self, instance: str) -> str:
         """Returns the address of an instance; empty if it has none or does not exist."""

@@ -28,6 +28,7 @@ from sixfold.gateway import Gateway, Principal, Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
 from sixfold_events.types.deploy import AgentCommandIssued, AgentSeen, DeploymentStepReported, Step
+from sixfold_events.unique_ids import InstanceId
 from sixfold_functions.deploy import catalog, client, model, owners, registration
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.api import service as api
@@ -219,8 +220,8 @@ class AgentCommandQueue:
         self._process = process
         self._commands: dict[str, dict[int, AgentCommandIssued]] = {}
         """For each instance, its commands by offset. Expired ones are dropped when it gets its next command."""
-        self._artifacts: dict[str, dict[str, tuple[str, int]]] = {}
-        """For each instance and deployment: the artifact to download and the time of the command. Oldest first."""
+        self._artifacts: dict[str, dict[str, tuple[str, InstanceId, int]]] = {}
+        """For each instance and deployment: the artifact, the instance's id and the command's time. Oldest first."""
         self._arrivals: dict[str, asyncio.Event] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._closed = False
@@ -239,7 +240,10 @@ class AgentCommandQueue:
 
     async def may_download(self, instance: str, digest: str) -> bool:
         """Returns whether a command of the last 24 hours tells the instance to install the artifact `digest`."""
-        return await self._wait_until(instance, lambda: self._permits_download(instance, digest), CATCH_UP_TIMEOUT_S)
+        instance_id = (await catalog.read(self._process)).get_instance_id(instance)
+        return await self._wait_until(
+            instance, lambda: self._permits_download(instance, instance_id, digest), CATCH_UP_TIMEOUT_S
+        )
 
     async def _wait_until(self, instance: str, check: Callable[[], T], wait_s: float) -> T:
         """Waits up to `wait_s` until `check` returns a true value. Calls it after each new command for the instance."""
@@ -254,10 +258,11 @@ class AgentCommandQueue:
                 async with asyncio.timeout_at(deadline):
                     await arrival.wait()
 
-    def _permits_download(self, instance: str, digest: str) -> bool:
+    def _permits_download(self, instance: str, instance_id: InstanceId, digest: str) -> bool:
         since_ms = clocks.now_ms(self._process.clock) - DOWNLOAD_WINDOW_MS
         return any(
-            artifact == digest and at_ms >= since_ms for artifact, at_ms in self._artifacts.get(instance, {}).values()
+            (artifact, owner) == (digest, instance_id) and at_ms >= since_ms
+            for artifact, owner, at_ms in self._artifacts.get(instance, {}).values()
         )
 
     def _list_commands_after(self, instance: str, after: int) -> list[messages.Envelope]:
@@ -297,7 +302,7 @@ class AgentCommandQueue:
         if event.stops:
             artifacts.pop(event.deployment_id, None)
         elif event.artifact:
-            artifacts[event.deployment_id] = (event.artifact, record.timestamp_ms)
+            artifacts[event.deployment_id] = (event.artifact, event.instance_id, record.timestamp_ms)
             if len(artifacts) > COMMANDS_MAX:
                 del artifacts[next(iter(artifacts))]
         arrival = self._arrivals.pop(instance, None)
