@@ -27,6 +27,7 @@ from tests.functions.deploy.cloud import SAMPLE, Json, policy, unique
 from tests.functions.git.cloud import running_cloud
 from tests.functions.pipeline import cloud as pipelines
 from tests.functions.pipeline.cloud import action, stage
+from tests.runtime.cli.commands import Sixfold
 
 import sixfold_functions
 from sixfold import credentials
@@ -302,7 +303,7 @@ WITHOUT_ROW = {
         ReplicateKey CreateGrant CreateCommit CreateUnreferencedMergeCommit CreatePullRequest CreateDeployment""",
     "it is part of another resource": """PutUserPolicy PutGroupPolicy PutRolePolicy PutUserPermissionsBoundary
         PutRolePermissionsBoundary PutKeyPolicy CreateBranch PutFile PutCommentReaction CreatePullRequestApprovalRule
-        PutRepositoryTriggers RegisterApplicationRevision""",
+        PutRepositoryTriggers RegisterApplicationRevision PutPipelineRetention""",
     "test_connections.py deletes and re-creates its mirror": "PutConnection",
     "it is a setting that others choose by name": """CreateDeploymentConfig CreateFleet CreateLoadBalancer
         PutGitHubAccountToken""",
@@ -733,6 +734,21 @@ def test_a_repository_does_not_get_the_role_of_a_pipeline_of_the_api(cloud: Clou
         assert not has_role(cloud, new, role)
     cloud.pipelines.delete_pipeline(name=name)
     assert not has_role(cloud, new if is_renamed else name, role)
+
+
+@pytest.mark.slow
+def test_commands_that_free_a_name_keep_denies_and_roles(cloud: Cloud) -> None:
+    """A command reads policies in its own process."""
+    sixfold, denied, renamed, deleted = Sixfold(cloud.system.data_dir), unique("a"), unique("b"), unique("c")
+    roles = {name: create_pipeline_role(cloud, name) for name in (renamed, deleted)}
+    for name in (denied, renamed, deleted):
+        cloud.git.create_repository(repositoryName=name)
+    deny = policy(list_denies("CreateRepository", denied)[0])
+    cloud.iam.put_user_policy(UserName=create_user(cloud, unique("user")), PolicyName="deny", PolicyDocument=deny)
+    assert "would end a Deny" in sixfold.spawn("git", "rename", denied, unique("new")).stderr
+    assert sixfold.spawn("git", "rename", renamed, unique("new")).returncode == 0
+    assert sixfold.spawn("git", "delete", deleted).returncode == 0
+    assert not any(has_role(cloud, name, role) for name, role in roles.items())
 
 
 def list_operations() -> set[str]:

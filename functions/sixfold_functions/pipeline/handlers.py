@@ -172,7 +172,7 @@ async def deployed(finished: DeploymentFinished, ctx: Context) -> None:
     name="pipeline.build",
     on=BuildRequested,
     emits=[ActionReported, IamCallRecorded],
-    reads=[PipelineProgressed, RoleDefined, GitCatalogChanged],
+    reads=[PipelineProgressed, RoleDefined, GitCatalogChanged, PipelineCatalogChanged],
     ordering="none",
     concurrency=8,
     # Longer than any build can take, so a build fails with a reason, and its event does not become a dead letter.
@@ -191,7 +191,7 @@ async def build(request: BuildRequested, ctx: Context) -> None:
     name="pipeline.invoke",
     on=ActionRequested,
     emits=[ActionReported, IamCallRecorded],
-    reads=[RoleDefined, PipelineStatusChanged],
+    reads=[RoleDefined, PipelineStatusChanged, PipelineCatalogChanged],
     ordering="none",
     concurrency=16,
     timeout_s=invocation.INVOCATION_S_MAX + 60,

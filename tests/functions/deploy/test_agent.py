@@ -104,8 +104,14 @@ class SentCommand:
         shared_fields = {
             name: getattr(command, name) for name in ("instance", "command_id", "deployment_id", "artifact")
         }
+        instance_id = (await catalog.read(self.system.process)).get_instance_id(command.instance)
         issued = AgentCommandIssued(
-            **shared_fields, stops=not events, payload=payload, signature=signature, expires_at_ms=command.expires_at_ms
+            **shared_fields,
+            instance_id=instance_id,
+            stops=not events,
+            payload=payload,
+            signature=signature,
+            expires_at_ms=command.expires_at_ms,
         )
         await Publisher(self.system.process.require_bus(), source="/test").publish(issued)
         return SentCommand(self.system, command)

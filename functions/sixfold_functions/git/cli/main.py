@@ -284,7 +284,7 @@ def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
             raise errors.UsageError(f"`{shlex.join(args[:4])} …` failed: {completed.stderr.strip()}{hint}")
 
 
-@command(app, events=_EVENTS)
+@command(app)  # it reads IAM's events too
 async def rename(
     process: Process, name: NameArgument, new_name: Annotated[str, typer.Argument(help="Its new name.")]
 ) -> Result:
@@ -301,7 +301,7 @@ async def rename(
     return Result({"name": new_name, "old_name": name}, styled(template, name, new_name))
 
 
-@command(app, events=_EVENTS)
+@command(app)  # it reads IAM's events too
 async def delete(
     process: Process,
     name: NameArgument,
