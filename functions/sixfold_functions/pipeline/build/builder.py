@@ -23,7 +23,6 @@ from sixfold import errors, platform
 from sixfold.bus.base import BusError
 from sixfold.files import archive, yaml_document
 from sixfold.files.lock import FileLock
-from sixfold.files.private_files import PrivateFileError
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
@@ -495,7 +494,7 @@ class Build:
             )
             names_by_path = {path: name for name, path in itertools.islice(selected_files, reports.FILES_MAX + 1)}
             tests = reports.read(((name, path) for path, name in names_by_path.items()), self._log.redact)
-        except (artifacts.ArtifactError, archive.PackError, PrivateFileError, OSError, RecursionError) as error:
+        except (artifacts.ArtifactError, archive.PackError, OSError, RecursionError) as error:
             errors.raise_if_transient(error)
             return str(error)
         if not names_by_path:
