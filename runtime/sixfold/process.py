@@ -22,6 +22,7 @@ from sixfold.bus.reader import TopicView
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
+from sixfold.single_flight import SingleFlightLock
 from sixfold.telemetry import tracing
 from sixfold.topology import Topology
 from sixfold_events import Event
@@ -228,7 +229,7 @@ class Resources:
         self._process = process
         self._by_opener: dict[Any, Any] = {}
         # One lock per opener, because an opener may need the resource of another opener.
-        self._locks: dict[Any, asyncio.Lock] = {}
+        self._locks: dict[Any, SingleFlightLock] = {}
 
     @overload
     async def get(self, opener: Callable[[Process], Coroutine[Any, Any, T]]) -> T: ...
@@ -243,7 +244,7 @@ class Resources:
         `opener` return the same object.
         """
         if opener not in self._by_opener:
-            async with self._locks.setdefault(opener, asyncio.Lock()):
+            async with self._locks.setdefault(opener, SingleFlightLock()):
                 if opener not in self._by_opener:
                     value = opener(self._process)
                     self._by_opener[opener] = await value if inspect.isawaitable(value) else value

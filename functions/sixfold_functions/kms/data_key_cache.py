@@ -96,7 +96,7 @@ class _Entry:
 
 
 class DataKeyCache:
-    """Cache of data keys, safe for threads and tasks. Concurrent calls for the same key share one request."""
+    """Cache of data keys, safe for threads and tasks. Concurrent calls for the same key share one request, and its error."""
 
     def __init__(self, *, clock: clocks.Clock | None = None, limits: Limits | None = None) -> None:
         self._clock = clock or clocks.SystemClock()
@@ -104,7 +104,7 @@ class DataKeyCache:
         self._lock = threading.Lock()  # never held during a request
         self._entries: collections.OrderedDict[Hashable, _Entry] = collections.OrderedDict()
         self._by_age: collections.deque[tuple[float, Hashable, _Entry]] = collections.deque()
-        self._in_flight: dict[Hashable, concurrent.futures.Future[None]] = {}
+        self._in_flight: dict[Hashable, concurrent.futures.Future[Exception | None]] = {}
         self._counts = Counts()
 
     def get_counts(self) -> Counts:
@@ -179,23 +179,24 @@ class DataKeyCache:
                     future.set_running_or_notify_cancel()  # so that a cancelled waiter does not cancel it
                     self._counts.misses += 1
             if pending is not None:
-                await asyncio.wrap_future(pending)
+                if error := await asyncio.wrap_future(pending):
+                    raise error
                 continue
             return await self._request(name, future, use, fetch)
 
     async def _request(
         self,
         name: Hashable,
-        future: concurrent.futures.Future[None],
+        future: concurrent.futures.Future[Exception | None],
         use: Callable[[_Entry], bool],
         fetch: Callable[[], Awaitable[DataKey]],
     ) -> DataKey:
         """Gets a data key from KMS by calling `fetch`, caches it under `name`, and counts its first use by calling `use`.
 
         `future` is a future on which other tasks wait if they need the same data key. This method completes it at the
-        end, also after an error. The waiting tasks then check the cache again.
+        end. The waiting tasks then raise its error, or check the cache again if there is none, as after a cancellation.
         """
-        started_s = self._clock.monotonic()
+        started_s, failure = self._clock.monotonic(), None
         try:
             key = await fetch()
             with self._lock:
@@ -207,10 +208,13 @@ class DataKeyCache:
                     self._entries.popitem(last=False)
                     self._counts.dropped_room += 1
             return key
+        except Exception as error:
+            failure = error
+            raise
         finally:
             with self._lock:
                 del self._in_flight[name]
-            future.set_result(None)
+            future.set_result(failure)
 
     def _drop(self, name: Hashable, reason: str) -> None:
         if self._entries.pop(name, None) is not None:

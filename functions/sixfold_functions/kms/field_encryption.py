@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import Iterator, Mapping
@@ -16,6 +15,7 @@ from sixfold.bus.base import BusError
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
+from sixfold.single_flight import SingleFlightLock
 from sixfold.tls import trust
 from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
 from sixfold_functions.kms import data_key_cache
@@ -84,7 +84,7 @@ class RoleKeys:
         self._client: KmsClient | None = None
         self._expires_at_s = self._renews_at_s = 0.0
         self._exits = contextlib.AsyncExitStack()
-        self._open_lock = asyncio.Lock()
+        self._open_lock = SingleFlightLock()
 
     async def close(self) -> None:
         """Removes all data keys from memory and stops receiving replies."""

@@ -22,6 +22,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
+from sixfold.single_flight import SingleFlightLock
 from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
 from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
@@ -121,7 +122,7 @@ class KeyService:
             lambda records: publisher.publish(KmsCallsRecorded(gateway=gateway, records=records))
         )
         self._request_client: KeyRequestClient | None = None
-        self._open_lock = asyncio.Lock()
+        self._open_lock = SingleFlightLock()
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""

@@ -218,14 +218,16 @@ def _is_behind(gtid: str, other: Gtid) -> bool:
 
 
 def _build_bootstrap_statements(schema: str, password: str) -> list[str]:
-    """Statements that create the application's schema and user. They may run again after a crash."""
+    """Statements that create the application's schema and user. They may run again after a crash.
+
+    The user gets no global privilege. Even those for monitoring show the statements of other users, with their passwords.
+    """
     user, pattern = f"'{ADMIN}'@'%'", schema.replace("_", "\\_")
     now = "TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3)"
     return [
         f"CREATE DATABASE IF NOT EXISTS `{schema}`",
         f"CREATE USER IF NOT EXISTS {user} IDENTIFIED BY '{password}'",
         *(f"GRANT ALL ON `{name}`.* TO {user} WITH GRANT OPTION" for name in (pattern, f"{pattern}\\_%")),
-        f"GRANT PROCESS, BINLOG MONITOR, SLAVE MONITOR ON *.* TO {user}",
         "CREATE DATABASE IF NOT EXISTS sixfold",
         f"CREATE TABLE sixfold.promotions (number SERIAL PRIMARY KEY, server TEXT, at {now})",
     ]

@@ -15,6 +15,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus import validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
+from sixfold.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event
 from sixfold_events.type_registry import TypeRegistry
 
@@ -171,7 +172,7 @@ class TopicView:
         self._apply = apply
         self._stalled_s = stalled_s
         self._consumer: Consumer | None = None
-        self._lock = asyncio.Lock()
+        self._lock = SingleFlightLock()
         self._updated_s = float("-inf")
 
     async def catch_up(self, *, age_s_max: float = 0.0) -> None:

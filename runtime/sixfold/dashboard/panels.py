@@ -41,6 +41,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
+from sixfold.single_flight import SingleFlightLock
 from sixfold.state import queries
 from sixfold.supervisor import control
 from sixfold.telemetry import logs
@@ -93,7 +94,7 @@ class Inventory:
         self._read_s = 0.0
         """Time of the last attempt to read."""
         self._succeeded_s = 0.0
-        self._starting = asyncio.Lock()
+        self._starting = SingleFlightLock()
         self._task: asyncio.Task[None] | None = None
 
     async def read(self, context: DashboardContext) -> SystemSnapshot:

@@ -19,6 +19,7 @@ from sixfold.catalog import Catalog
 from sixfold.gateway.function_status import Backlog, FunctionStatus, ProcessReports, StallDetector, compute_statuses
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
+from sixfold.single_flight import SingleFlightLock
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 
@@ -44,7 +45,7 @@ class FunctionMonitor:
         self._cache_ttl_s = cache_ttl_s
         self._stall_detector = StallDetector()
         self._ages: OldestRecordTimes | None = None
-        self._refresh_lock = asyncio.Lock()
+        self._refresh_lock = SingleFlightLock()
         self._cached: tuple[float, list[FunctionStatus], Lags] | None = None
         self._tasks: list[asyncio.Task[None]] = []
 

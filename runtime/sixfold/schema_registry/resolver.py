@@ -6,7 +6,6 @@ use fingerprints as schema ids, so that its parts can communicate while a regist
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -19,6 +18,7 @@ from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.schema_registry import announcements
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
+from sixfold.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event, avro, canonical, protobuf_format
 from sixfold_events.event import Format
 from sixfold_events.type_registry import SchemaConflictError, UnknownSchemaError
@@ -53,7 +53,7 @@ class SchemaResolver:
     def __init__(self, process: Process, settings: RegistrySettings) -> None:
         self._process = process
         self._settings = settings
-        self._lock = asyncio.Lock()
+        self._lock = SingleFlightLock(schema_registry.RegistryUnavailableError)
         self._missing: dict[avro.Identifier, _MissingSchema] = {}
         self._resolved: set[avro.Identifier] = set()
         self._announced = None if process.bus is None else announcements.AnnouncedSchemas(process.bus, process.clock)

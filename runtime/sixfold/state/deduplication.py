@@ -9,7 +9,6 @@ single row, together with its outputs and offsets. A new owner of the partition 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import struct
 from array import array
@@ -20,6 +19,7 @@ from collections.abc import Callable, Iterable
 from sixfold import errors
 from sixfold.bus.base import BusError, Record, Rows
 from sixfold.functions import SEEN_TABLE
+from sixfold.single_flight import SingleFlightLock
 from sixfold.state.table import TableReader
 from sixfold_events import cloudevents
 
@@ -74,7 +74,7 @@ class Deduplicator:
         self._read_certain_ms = read_certain_ms
         self._lead_ms = self._lead_read_ms = 0
         """How far the clock is ahead of the certain time, and when that was read."""
-        self._loading = asyncio.Lock()
+        self._loading = SingleFlightLock()
         self.loaded = False
         self._recent: set[int] = set()
         """New digests of the current generation; its older ones are sorted in `_sorted`."""

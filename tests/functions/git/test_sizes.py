@@ -72,3 +72,23 @@ async def test_a_working_copy_that_is_too_large_is_rejected_before_it_is_written
     with pytest.raises(GitError, match="push fewer or smaller files"):
         await repositories.checkout("web", commit_id, tmp_path / "rejected")
     assert not (tmp_path / "rejected").exists()
+
+
+@pytest.mark.parametrize(
+    "attributes", ["ident", "eol=crlf", "working-tree-encoding=UTF-32", "ident eol=crlf working-tree-encoding=UTF-16"]
+)
+async def test_the_limit_of_a_working_copy_counts_what_attributes_add(
+    web: Path, repositories: GitRepositories, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, attributes: str
+) -> None:
+    files = {b".gitattributes": f"[attr]grows {attributes}\nf* grows\n".encode(), b"f\n\xff": b"$Id$\n" * 1000}
+    tree = b"".join(entry(name, b"100644", write(web, "blob", content)) for name, content in files.items())
+    commit_id = commit(web, write(web, "tree", tree))
+    await repositories.checkout("web", commit_id, tmp_path / "whole")
+    written_bytes = sum(path.stat().st_size for path in (tmp_path / "whole").iterdir() if path.is_file())
+    assert written_bytes > 6000
+    monkeypatch.setattr(working_copy, "WORKING_COPY_BYTES_MAX", 4 * written_bytes)
+    await repositories.checkout("web", commit_id, tmp_path / "allowed")
+    monkeypatch.setattr(working_copy, "WORKING_COPY_BYTES_MAX", written_bytes - 1)
+    with pytest.raises(GitError, match="push fewer or smaller files"):
+        await repositories.checkout("web", commit_id, tmp_path / "rejected")
+    assert not list((tmp_path / "rejected").glob("f*"))

@@ -253,6 +253,15 @@ async def test_a_restored_bus_without_the_last_announcement_finds_the_segments(
         await audited.read()
 
 
+async def test_an_entry_with_other_fields_does_not_keep_its_batch_out_of_the_tree(audited: Audited) -> None:
+    for resources in (None, [{"ARN": "no ARN"}]):
+        call = {"eventName": "Decrypt", "eventID": "1", "eventTime": "2026-01-01T00:00:00Z", "requestID": "1"}
+        audited.expected.append(entries.build_entry(CHAINS[0], call | {"resources": resources}))
+        await audited.publish(audited.expected[-1])
+    await audited.add_calls(random.Random(6), 3)
+    await audited.check_complete()
+
+
 def test_proofs_need_only_the_frontier_of_earlier_leaves() -> None:
     leaves = [merkle.hash_leaf(bytes([number])) for number in range(21)]
     for size, earlier in itertools.combinations(range(len(leaves), -1, -1), 2):

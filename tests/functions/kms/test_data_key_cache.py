@@ -108,7 +108,17 @@ async def test_callers_keys_and_contexts_share_nothing() -> None:
     assert mallory.decrypted == 1
 
 
-async def test_rejection_is_not_cached_and_does_not_fail_waiters() -> None:
+async def test_callers_that_wait_for_one_request_share_its_failure() -> None:
+    cache, service = make_cache(), FakeKeyService(rejects=True)
+    service.gate = asyncio.Event()
+    callers = [asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT)) for _ in range(20)]
+    await asyncio.sleep(0)
+    service.gate.set()
+    outcomes = await asyncio.gather(*callers, return_exceptions=True)
+    assert ({type(outcome) for outcome in outcomes}, service.decrypted) == ({PermissionError}, 1)
+
+
+async def test_rejection_is_not_cached_and_a_cancellation_does_not_fail_waiters() -> None:
     cache, service = make_cache(), FakeKeyService(rejects=True)
     for _ in range(2):
         with pytest.raises(PermissionError):

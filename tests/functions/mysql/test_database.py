@@ -104,6 +104,21 @@ def test_the_applications_user_cannot_break_durability(shop: Database, statement
         shop.run(statement)
 
 
+def test_the_applications_user_sees_no_statement_of_another_user(shop: Database) -> None:
+    """A statement can contain a password. It is in the binlog, in a replica's relay log, and in the list of sessions."""
+    for server in shop.wait_until_synced().values():
+        for statement in ("SHOW BINLOG EVENTS", "SHOW RELAYLOG EVENTS", "SHOW ENGINE INNODB STATUS"):
+            with pytest.raises(pymysql.MySQLError, match="Access denied"):
+                shop.run(statement, port=server["port"])
+        assert shop.run("SELECT DISTINCT user FROM information_schema.processlist", port=server["port"]) == [("admin",)]
+    # The service `mysql.rows` needs this for a snapshot if the primary is on another machine.
+    status = dict(shop.run("START TRANSACTION WITH CONSISTENT SNAPSHOT", "SHOW STATUS LIKE 'binlog_snapshot_%'"))
+    ((gtid,),) = shop.run(
+        f"SELECT BINLOG_GTID_POS('{status['Binlog_snapshot_file']}', {status['Binlog_snapshot_position']})"
+    )
+    assert gtid
+
+
 def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(shop: Database) -> None:
     table = new_table(shop)
     shop.run(f"INSERT INTO {table} VALUES (1, REPEAT('confidential', 1500000)), (2, 'confidential')")

@@ -297,6 +297,24 @@ def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Da
     assert summaries(shop, "odd")[1:] == [("r", ("2", b"y")), ("r", (str(2**64 - 2), b""))]
 
 
+def test_a_row_with_unreadable_text_is_reported_with_its_key_and_its_neighbors_are_published(shop: Database) -> None:
+    subscribe(shop, "texts", "(id VARCHAR(9) CHARSET ascii PRIMARY KEY, a TEXT CHARSET ascii, u CHAR(2) CHARSET ucs2)")
+    shop.run(
+        "SET sql_mode=''",
+        "INSERT INTO texts VALUES ('a', '', 'é'), ('b', _ascii x'E9', ''), ('c', '', _ucs2 x'D800'), "
+        "(_ascii x'64E9', '', ''), ('e', '', '')",
+    )
+    valid = [("a", "", "é"), ("e", "", "")]
+    assert summaries(shop, "texts") == [("c", row) for row in valid]
+    subscribe(shop, "texts", "(id INT)", "--snapshot")
+    assert summaries(shop, "texts")[2:] == [("r", row) for row in valid]
+    shop.run("ALTER TABLE texts ADD s TEXT CHARSET swe7", "INSERT INTO texts (id, s) VALUES ('f', 'x'), ('g', NULL)")
+    assert summaries(shop, "texts")[4:] == [("c", ("g", None, None, None))]
+    rejected = b"".join(record.value or b"" for record in read_records(shop.sixfold, "mysql.rejected-rows"))
+    counts = [rejected.count(b'{"id": "%s"}' % key) for key in (b"b", b"c", rb"d\\xe9", b"f")]
+    assert counts == [2, 2, 2, 1]
+
+
 def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> None:
     shop.run("CREATE TABLE parents (id INT PRIMARY KEY)", "CREATE VIEW a_view AS SELECT 1")
     child = "(parent INT, CONSTRAINT owner FOREIGN KEY (parent) REFERENCES parents (id) ON DELETE SET NULL)"

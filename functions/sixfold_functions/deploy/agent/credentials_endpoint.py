@@ -21,11 +21,14 @@ import h11
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold.single_flight import SingleFlightLock
 from sixfold_functions.deploy.agent import messages
 from sixfold_functions.deploy.agent.gateway_client import REGION, Connection, RejectedError, UnreachableError
 
 REQUEST_TIMEOUT_S = 10.0
 """Timeout for receiving a request."""
+RENEWAL_RETRY_S = 5.0
+"""Pause after a failed renewal, so that waiting requests get the old credentials immediately."""
 REQUEST_BYTES_MAX = 16 * 1024
 CONNECTIONS_MAX = 64
 """Maximum number of open connections. Any local user can connect, and the agent must not run out of file descriptors."""
@@ -43,7 +46,7 @@ class CredentialsEndpoint:
         self._connection = connection
         self._clock = clock
         self._token = secrets.token_urlsafe(32)
-        self._refresh_lock = asyncio.Lock()
+        self._refresh_lock = SingleFlightLock()
         self._credentials: messages.InstanceCredentials | None = None
         self._renew_at_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
@@ -148,6 +151,8 @@ class CredentialsEndpoint:
                 except UnreachableError:
                     if self._credentials is None or now_s >= self._credentials.expiration.timestamp():
                         raise
+                    retry_at_s = self._clock.now() + RENEWAL_RETRY_S
+                    self._renew_at_s = min(retry_at_s, self._credentials.expiration.timestamp())
                 else:
                     self._renew_at_s = (now_s + self._credentials.expiration.timestamp()) / 2
             return self._credentials

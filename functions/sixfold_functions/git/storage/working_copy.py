@@ -39,6 +39,11 @@ SUBMODULE_DEPTH_MAX = 5
 _GITMODULES_BYTES_MAX = 1 << 20
 _LINE_BYTES_MAX = 1 << 16
 """Maximum length of a line that git prints about one file. Linux allows paths of 4 KiB."""
+_CONVERSIONS = ("ident", "eol", "working-tree-encoding")
+"""The attributes that make a file larger than its blob. No filter and no `core.autocrlf` is configured."""
+_ENCODED_BYTES_MAX = 4
+"""The size of a byte of UTF-8 in the largest encoding, UTF-32."""
+_READ_BYTES = 1 << 20
 _REPOSITORY_PATH = re.compile(r"/(?:git|v1/repos)/([^/]+)")
 _SAFE_ENVIRONMENT = command.to_environment(
     {
@@ -61,6 +66,51 @@ class _Contents:
 
     attributes: bool = False
     submodules: bool = False
+
+
+@dataclass
+class _BlobCounts:
+    """What determines the size of a file after git's conversions. Source: gitattributes(5)."""
+
+    size_bytes: int
+    ident_bytes: int = 0
+    """What the attribute `ident` can add: each `$Id$` gets the blob's id."""
+    lines: int = 0
+
+    def estimate_growth(self, attributes: set[bytes]) -> int:
+        """Returns an upper bound for the bytes that these attributes add."""
+        size_bytes = self.size_bytes
+        if b"ident" in attributes:
+            size_bytes += self.ident_bytes
+        if b"eol" in attributes:
+            size_bytes += self.lines
+        if b"working-tree-encoding" in attributes:
+            size_bytes = (size_bytes + 1) * _ENCODED_BYTES_MAX
+        return size_bytes - self.size_bytes
+
+
+def _scan_blobs(target: Path, oids: set[bytes]) -> dict[bytes, _BlobCounts]:
+    """Reads blobs in parts, and returns their counts by id. Raises GitCommandError."""
+    argv = ["git", "-C", str(target), "cat-file", "--batch"]
+    environment, counts_by_oid = command.build_base_environment(**_SAFE_ENVIRONMENT), {}
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as child:
+        assert child.stdin is not None
+        assert child.stdout is not None
+        for oid in oids:
+            child.stdin.write(oid + b"\n")
+            child.stdin.flush()
+            size = child.stdout.readline().rpartition(b" ")[2].strip()
+            if not size.isdigit():
+                raise GitCommandError(f"git cannot read the object {oid.decode()}; run `sixfold doctor`")
+            counts = counts_by_oid[oid] = _BlobCounts(int(size))
+            tail = b""
+            for offset in range(0, counts.size_bytes, _READ_BYTES):
+                part = child.stdout.read(min(_READ_BYTES, counts.size_bytes - offset))
+                counts.lines += part.count(b"\n")
+                counts.ident_bytes += (tail + part).count(b"$Id") * len(b":  " + oid)
+                tail = part[-2:]
+            child.stdout.readline()
+    return counts_by_oid
 
 
 class Checkout:
@@ -93,6 +143,8 @@ class Checkout:
         await self._clone(source, commit, target)
         for directory in ("hooks", "info"):  # scripts expect them; git's template would also copy a dozen samples
             (target / ".git" / directory).mkdir(exist_ok=True)
+        if contents.attributes:
+            await self._measure_conversions(commit, target)
         await _run_git_in(target, "checkout", "--quiet", "--detach", commit)
         if contents.attributes:
             await self._fill_lfs_files(name, source, target)
@@ -120,6 +172,25 @@ class Checkout:
             finally:
                 child.kill()
         return contents
+
+    async def _measure_conversions(self, commit: str, target: Path) -> None:
+        """Raises TooLargeError if the files exceed the limit after the conversions that their attributes request."""
+        await _run_git_in(target, "read-tree", commit)
+        index = (await _run_git_in(target, "ls-files", "-z", "--stage")).split(b"\0")[:-1]
+        oids = {entry.partition(b"\t")[2]: entry.split()[1] for entry in index if entry.startswith(b"100")}
+        paths = b"".join(path + b"\0" for path in oids)
+        listing = await _run_git_in(target, "check-attr", "-z", "--stdin", "--cached", *_CONVERSIONS, stdin=paths)
+        (target / ".git" / "index").unlink()  # with an index, the checkout would take the files for deleted ones
+        fields = listing.split(b"\0")[:-1]
+        attributes: dict[bytes, set[bytes]] = {}
+        for path, name, value in zip(fields[::3], fields[1::3], fields[2::3], strict=True):
+            if value not in (b"unspecified", b"unset", b"lf"):
+                attributes.setdefault(path, set()).add(name)
+        if attributes:
+            counts = await asyncio.to_thread(_scan_blobs, target, {oids[path] for path in attributes})
+            self._bytes_left -= sum(counts[oids[path]].estimate_growth(names) for path, names in attributes.items())
+        if self._bytes_left < 0:
+            raise _too_large_error(f"commit {commit[:12]}, after the conversions in its .gitattributes,")
 
     async def _clone(self, source: Path, commit: str, target: Path) -> None:
         clone = functools.partial(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Iterable
+from typing import Annotated
 
 import msgspec
 
@@ -27,7 +28,7 @@ CRYPTOGRAPHIC_OPERATIONS = frozenset(
 
 
 class _Resource(msgspec.Struct):
-    ARN: str
+    ARN: Annotated[str, msgspec.Meta(pattern="^arn(:[^:]*){5}")]
 
 
 class _Record(msgspec.Struct):
@@ -51,7 +52,10 @@ def find_last_uses(events: Iterable[Iterable[AuditRecordAppended]]) -> dict[str,
     for batch_index, entries in enumerate(events):
         for entry in entries:
             if not entry.error_code and entry.event_name in CRYPTOGRAPHIC_OPERATIONS:
-                record = _RECORD_DECODER.decode(entry.record)
+                try:
+                    record = _RECORD_DECODER.decode(entry.record)
+                except msgspec.MsgspecError:
+                    continue  # KMS did not write it. An error would keep the whole batch out of the Merkle trees.
                 last.update({resource.ARN: (batch_index, entry.event_name, record) for resource in record.resources})
     return {
         arn: (batch_index, _build_key_used(arn, operation, record))

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
@@ -50,6 +51,8 @@ _TYPES = {
     },
 }
 """For each SQL type, the type in events and the expression that selects it. Text and byte types are not listed."""
+_STORED_TEXT = (ColumnKind.TEXT, "CAST({} AS BINARY)")
+"""Text is selected as it is stored, because the server's conversion replaces invalid bytes with question marks."""
 
 
 class TableDefinition(NamedTuple):
@@ -60,6 +63,8 @@ class TableDefinition(NamedTuple):
     """See `RowSubscription.period`."""
     select: str
     """The statement that reads all rows."""
+    charsets: dict[str, str]
+    """The character set of each column whose text the statement returns as it is stored."""
 
 
 @contextlib.asynccontextmanager
@@ -154,6 +159,7 @@ async def read_definition(primary: protocol.Connection, name: Name) -> TableDefi
         Table(tuple((column, kind) for column, (kind, _) in types.items()), key),
         [row["name"] for row in period] or ([] if _PERIOD[1] in columns_by_name else _PERIOD),
         f"SELECT {selected} FROM {_quote_identifier(*name)} USE INDEX ()",
+        {column: columns_by_name[column]["charset"] for column in types if types[column] == _STORED_TEXT},
     )
 
 
@@ -161,7 +167,7 @@ def _resolve_type(column: dict[str, str]) -> tuple[ColumnKind, str]:
     charset = column["charset"].removeprefix("binary")
     if charset and charset not in columns.CHARSETS:
         raise RowError(f"column {column['name']} has the character set {charset}, which Python lacks; use utf8mb4")
-    return _TYPES.get(column["type"]) or (ColumnKind.TEXT if charset else ColumnKind.BYTES, "{}")
+    return _TYPES.get(column["type"]) or (_STORED_TEXT if charset else (ColumnKind.BYTES, "{}"))
 
 
 async def find_cascades(primary: protocol.Connection, name: Name) -> list[str]:
@@ -178,13 +184,12 @@ async def find_cascades(primary: protocol.Connection, name: Name) -> list[str]:
 
 async def read_rows(primary: protocol.Connection, definition: TableDefinition) -> AsyncIterator[Row]:
     """Yields all rows of a table. The server sends them only as fast as the caller reads them."""
-    parsers = [(name, columns.PARSERS[kind]) for name, kind in definition.table.columns]
+    parsers = {name: columns.PARSERS[kind] for name, kind in definition.table.columns}
+    for name, charset in definition.charsets.items():
+        parsers[name] = functools.partial(columns.decode_text, charset=charset)
     await primary.start_query(definition.select)
     while (texts := await primary.read_row()) is not None:
-        try:
-            row = {
-                name: None if text is None else parse(text) for (name, parse), text in zip(parsers, texts, strict=True)
-            }
-        except UnicodeDecodeError:
-            raise RowError("expected valid text in all rows, found some that is not Unicode; correct it") from None
-        yield row
+        yield {
+            name: None if text is None else parse(text)
+            for (name, parse), text in zip(parsers.items(), texts, strict=True)
+        }

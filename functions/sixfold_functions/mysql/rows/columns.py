@@ -10,11 +10,12 @@ import codecs
 import datetime
 import decimal
 import enum
+import functools
 import re
 import struct
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from sixfold_functions.mysql.errors import DatabaseError
 
@@ -39,6 +40,13 @@ class ColumnKind(enum.Enum):
 
 class RowError(DatabaseError):
     """A change of a table row cannot be converted to an event. A retry does not help."""
+
+
+class UnreadableText(NamedTuple):
+    """Stands for a value that cannot be decoded. Only its row is rejected, so the other rows are still read."""
+
+    data: bytes
+    reason: str
 
 
 # -- character sets ---------------------------------------------------------------------------------------------------
@@ -88,20 +96,26 @@ _LATIN1 = "".join(bytes([byte]).decode("cp1252", "ignore") or chr(byte) for byte
 
 
 def get_charset(collation: int) -> str:
-    """Returns the character set of a collation id. Raises RowError."""
-    charset = _CHARSET_BY_COLLATION.get(collation - _NO_PAD if _NO_PAD <= collation < 2 * _NO_PAD else collation)
-    if charset is None:
-        raise RowError(f"expected a character set that Python has, found collation {collation}; use utf8mb4")
-    return charset
+    """Returns the character set of a collation id; empty if Python lacks it."""
+    return _CHARSET_BY_COLLATION.get(collation - _NO_PAD if _NO_PAD <= collation < 2 * _NO_PAD else collation, "")
 
 
-def build_text_decoder(collation: int) -> Callable[[bytes], str]:
-    """Returns a function that decodes text of this collation. Raises RowError."""
-    charset = "utf8mb4" if collation == BINARY else get_charset(collation)  # an ENUM may be binary
+def decode_text(data: bytes, charset: str) -> str | UnreadableText:
+    """Decodes a value of a column with this character set."""
     if charset == "latin1":
-        return lambda data: codecs.charmap_decode(data, "strict", _LATIN1)[0]
-    codec = CHARSETS[charset][0]
-    return lambda data: data.decode(codec)
+        return codecs.charmap_decode(data, "strict", _LATIN1)[0]
+    if charset not in CHARSETS:
+        return UnreadableText(data, "expected a character set that Python has; convert the column to utf8mb4")
+    try:
+        return data.decode(CHARSETS[charset][0])
+    except UnicodeDecodeError:
+        return UnreadableText(data, f"expected valid {charset}, found other bytes; correct the row")
+
+
+def build_text_decoder(collation: int) -> Callable[[bytes], str | UnreadableText]:
+    """Returns a function that decodes text of this collation."""
+    charset = "utf8mb4" if collation == BINARY else get_charset(collation)  # an ENUM may be binary
+    return functools.partial(decode_text, charset=charset)
 
 
 # -- values in the binlog ---------------------------------------------------------------------------------------------
@@ -219,7 +233,7 @@ def build_string_reader(
     """
     decode = None if collation == BINARY else build_text_decoder(collation)
 
-    def read(data: bytes, offset: int) -> tuple[str | bytes, int]:
+    def read(data: bytes, offset: int) -> tuple[str | bytes | UnreadableText, int]:
         start = offset + length_bytes
         end = start + int.from_bytes(data[offset:start], "little")
         value = inflate(data[start:end]) if is_compressed else data[start:end]
@@ -263,7 +277,7 @@ PARSERS: dict[ColumnKind, Callable[[bytes], Any]] = {
     ColumnKind.INTEGER: int,
     ColumnKind.FLOAT: float,
     ColumnKind.DECIMAL: lambda text: f"{decimal.Decimal(text.decode()):f}",  # without the zeros of ZEROFILL
-    ColumnKind.TEXT: bytes.decode,
+    ColumnKind.TEXT: functools.partial(decode_text, charset="utf8mb4"),
     ColumnKind.BYTES: bytes,
     ColumnKind.SET: lambda text: text.decode().split(",") if text else [],
     ColumnKind.DATE: lambda text: _to_epoch_days(*_parse_numbers(text)[:3]),

@@ -22,7 +22,7 @@ from sixfold.bus.base import NewRecord
 from sixfold_events import avro, cloudevents
 from sixfold_events.types.mysql import RowSubscription
 from sixfold_functions.mysql.replication.binlog import Gtid
-from sixfold_functions.mysql.rows.columns import ColumnKind, RowError
+from sixfold_functions.mysql.rows.columns import ColumnKind, RowError, UnreadableText
 from sixfold_functions.mysql.rows.tables import Row, Table
 
 CREATE, UPDATE, DELETE, READ, TRUNCATE = "c", "u", "d", "r", "t"
@@ -132,6 +132,7 @@ class Envelope:
         self._names = _make_unique({name: _to_avro_name(name) for name, _ in table.columns})
         integers = [name for name, kind in table.columns if kind is ColumnKind.INTEGER]
         self._as_string = [name for name in integers if name in subscription.as_string]
+        self._texts = [name for name, kind in table.columns if kind is ColumnKind.TEXT]
         self._longs = [name for name in integers if name not in subscription.as_string]
         self._types = {
             name: _TYPES[ColumnKind.TEXT if name in self._as_string else kind] for name, kind in table.columns
@@ -199,7 +200,13 @@ class Envelope:
     def format_key(self, change: RowChange) -> str:
         """Returns the key of the changed row as JSON; empty if there is no key."""
         row = change.after or change.before
-        return json.dumps(msgspec.to_builtins({name: row[name] for name in self._key})) if row and self._key else ""
+        if not row or not self._key:
+            return ""
+        key = {name: row[name] for name in self._key}
+        for name, value in key.items():
+            if isinstance(value, UnreadableText):
+                key[name] = value.data.decode("ascii", "backslashreplace")
+        return json.dumps(msgspec.to_builtins(key))
 
     def records(self, change: RowChange) -> list[NewRecord]:
         """Converts a row change to bus records. The same change always gives the same records. Raises RowError."""
@@ -222,6 +229,9 @@ class Envelope:
     def _to_datum(self, row: Row | None) -> Row | None:
         if row is None:
             return None
+        for name in self._texts:
+            if isinstance(row[name], UnreadableText):
+                raise RowError(f"column {name}: {row[name].reason}")
         for name in self._longs:
             if (row[name] or 0) > _LONG_MAX:
                 raise RowError(

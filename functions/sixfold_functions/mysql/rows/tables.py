@@ -140,12 +140,13 @@ class _TableMap:
         for index in self._find_indexes_of_types(code):
             count, offset = read_length(data, offset)
             members, offset = _read_strings(data, offset, count)
-            try:
-                members_by_index[index] = list(map(columns.build_text_decoder(self._collations[index]), members))
-            except UnicodeDecodeError as error:
-                raise RowError(
-                    f"expected text as the members of column {self.names[index]}, found {error.object!r}; change its type"
-                ) from None
+            texts = list(map(columns.build_text_decoder(self._collations[index]), members))
+            members_by_index[index] = [text for text in texts if isinstance(text, str)]
+            for text in texts:
+                if isinstance(text, columns.UnreadableText):
+                    raise RowError(
+                        f"expected text as the members of column {self.names[index]}, found {text.data!r}; change its type"
+                    )
         return members_by_index
 
     def describe_column(self, index: int) -> tuple[ColumnKind, Reader]:
@@ -238,13 +239,7 @@ class RowReader:
         offset += size
         row: Row = {}
         for name, read in self._readers:
-            try:
-                row[name], offset = (None, offset) if nulls & 1 else read(data, offset)
-            except UnicodeDecodeError as error:
-                raise RowError(
-                    f"column {name} has text that is not valid {error.encoding}; this row and the following ones of "
-                    "its statement may be missing. Correct it, and publish a snapshot"
-                ) from None
+            row[name], offset = (None, offset) if nulls & 1 else read(data, offset)
             nulls >>= 1
         if self._row_end and row[self._row_end] not in _CURRENT_ROW_END:
             return None, offset

@@ -21,6 +21,7 @@ from sixfold.bus import validation
 from sixfold.bus.base import BusRejectedError, BusUnavailableError, TopicConflictError, TopicPartition, TopicSpec
 from sixfold.bus.kafka import aiokafka_internals, auth, connection, topic_config, topic_versions
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
+from sixfold.single_flight import SingleFlightLock
 from sixfold.waits import Wait
 
 _T = TypeVar("_T")
@@ -61,7 +62,7 @@ class TopicAdmin:
         self._settings = settings
         self._client: Any = None
         self._cache: dict[str, TopicInfo] = {}
-        self._list_lock = asyncio.Lock()
+        self._list_lock = SingleFlightLock()
         self._listed_specs: dict[str, TopicSpec] = {}
         self._listed_s = float("-inf")
 

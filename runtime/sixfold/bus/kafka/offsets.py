@@ -14,6 +14,7 @@ from sixfold import errors
 from sixfold.bus.base import Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, auth, connection
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.single_flight import SingleFlightLock
 
 OffsetLookup = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 
@@ -124,7 +125,7 @@ class OffsetReader:
         self._bootstrap = servers
         self._settings = settings
         self._client: Any = None
-        self._open_lock = asyncio.Lock()
+        self._open_lock = SingleFlightLock()
         self._closed = False
 
     async def close(self) -> None:

@@ -29,6 +29,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import admin, aiokafka_internals, auth, connection, topic_config
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
+from sixfold.single_flight import SingleFlightLock
 
 # Delivery timeouts. aiokafka would try forever to reach a missing broker or topic.
 
@@ -278,7 +279,7 @@ class KafkaProducer:
         self._settings = settings
         self._admin = admin
         self._producers: dict[int, Any] = {}
-        self._start_lock = asyncio.Lock()
+        self._start_lock = SingleFlightLock()
         self._retiring: set[asyncio.Task[None]] = set()
         self._round_robin: dict[str, int] = {}
         self._delivery_timeouts = DeliveryTimeouts(clock, self._check)

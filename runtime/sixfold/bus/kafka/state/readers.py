@@ -5,7 +5,6 @@ A reader joins no group and starts no transaction, so it cannot fence the owner 
 
 from __future__ import annotations
 
-import asyncio
 import collections
 import contextlib
 import functools
@@ -16,6 +15,7 @@ from pathlib import Path
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, TopicPartition
 from sixfold.bus.kafka.state import restore, store
+from sixfold.single_flight import SingleFlightLock
 
 FILE_PREFIX = "reader-"
 """The files of group members have a dot before their number, so a reader never takes one of them."""
@@ -38,7 +38,9 @@ class ReaderReplicas:
         self._bus = bus
         self._clock = clock
         self._create_restorer = create_restorer
-        self._locks: dict[TopicPartition, asyncio.Lock] = collections.defaultdict(asyncio.Lock)
+        self._locks: dict[TopicPartition, SingleFlightLock] = collections.defaultdict(
+            lambda: SingleFlightLock(BusUnavailableError)
+        )
         self._sequence = itertools.count(1)
         self._updated: dict[TopicPartition, int] = {}
         """The sequence number at which the last complete update of each replica began."""
