@@ -63,6 +63,34 @@ def test_no_command_writes_a_catalog() -> None:
     assert [path for path in products if write.search(path.read_text())] == []
 
 
+@pytest.mark.parametrize(
+    ("pattern", "modules"),
+    [
+        # Reads the policies of a user or role: the decision, its explanations, and the check of a rename.
+        (
+            r"\b(collect_policies|get_policies)\(",
+            "iam/api/policies iam/authorization iam/directory iam/explain iam/renames",
+        ),
+        # Evaluates a policy: the decision, trust policies, key policies, a detail of the simulation, and a rename.
+        (
+            r"\bevaluate\(\s*\[",
+            "iam/api/policies iam/authorization iam/sts/assume_role kms/authorization kms/operations/keys policy/denies",
+        ),
+        # Calls `authorize` directly. Each of these audits its denials. All other code uses `ApiCall`.
+        (
+            r"\b(iam|identity)\.authorize\b|\bauthorization\.authorize(,|\(\s*request\.caller)",
+            "iam/api/instance_profiles iam/api/service iam/api_call iam/sts/assume_role kms/engine",
+        ),
+        # Tells the gateway that a call is allowed.
+        (r"\breport_allowed\(", "iam/authorization iam/sts/assume_role kms/authorization"),
+    ],
+)
+def test_permissions_are_decided_in_one_place(pattern: str, modules: str) -> None:
+    package = ROOT / "functions" / "sixfold_functions"
+    paths = [path for path in SOURCES if path.is_relative_to(package) and re.search(pattern, path.read_text())]
+    assert {path.relative_to(package).with_suffix("").as_posix() for path in paths} == set(modules.split())
+
+
 def test_a_test_is_left_out_by_one_function_alone() -> None:
     """`conftest.missing` fails where CI=true; any other skip would let the checks pass without a test."""
     skip = re.compile(r"\b(?:pytest|mark|unittest|self)\.(?:skip|skipif|skipTest|importorskip)\b(?!\.)|import .*\bskip")

@@ -83,6 +83,9 @@ async def require(
             f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
+    tags: Mapping[str, str] = {}
+    if resource.startswith(catalog.to_arn("")):
+        tags = (await catalog.read(process)).get_tags(resource.removeprefix(catalog.to_arn("")))
     service, _, operation = action.partition(":")
     call = Call(
         request_id=str(uuid.uuid4()),
@@ -96,7 +99,9 @@ async def require(
         is_tls=False,
     )
     try:
-        await iam.ApiCall(process, call, iam.CallRecorder(process, "/pipeline")).authorize(resource, context=context)
+        await iam.ApiCall(process, call, iam.CallRecorder(process, "/pipeline")).authorize(
+            resource, tags=tags, context=context
+        )
     except AwsError as error:
         raise DeniedError(
             f"the policies of role {session.role} do not allow {action} on {resource}; an operator can change them"

@@ -65,6 +65,7 @@ class GatewayServer:
             name="gateway", data_dir=functions.data_dir, registry=functions.registry, bus=functions.require_bus()
         )
         listening = socket.create_server(("127.0.0.1", self._port))
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each response waits for a delayed ACK
         app = create_app(self.process, self._served, self.url)
         config = uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, timeout_graceful_shutdown=2)
         self._server = _Server(config)

@@ -34,6 +34,7 @@ from sixfold.gateway_client import Signature
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.kms import KmsCallsRecorded
 from sixfold_functions.git import credential_helper, settings
+from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.capability import capability as pipelines
 from sixfold_functions.policy import condition_keys
@@ -327,6 +328,7 @@ def test_all_surfaces_give_the_same_verdicts_and_audit_records(cloud: Cloud, arn
         surfaces += list_command_surfaces(user, repository)
         for case in cases:
             cloud.iam.put_user_policy(UserName=user.name, PolicyName="p", PolicyDocument=policy(*case.statements))
+            cloud.loop.call(read_directory, cloud.system.process)  # `kms.serve` may use a slightly older policy
             for surface in surfaces:
                 is_allowed = surface.attempt()
                 if is_allowed != case.is_allowed(surface):
@@ -391,8 +393,8 @@ def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str,
         ("kms", "GrantId", grant["GrantId"]),
     ]
     faults = []
-    for service, member, known in existing:
-        unknown = known[:-1] + ("8" if known.endswith("9") else "9")
+    for service, member, existing_id in existing:
+        unknown_id = existing_id[:-1] + ("8" if existing_id.endswith("9") else "9")
         model = user.clients[service].meta.service_model
         for operation in model.operation_names:
             shape = model.operation_model(operation).input_shape
@@ -401,8 +403,10 @@ def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str,
             ids = {"KeyId": arns["key"]} if member == "GrantId" else {}
             first, second = (
                 user.call(service, operation, build_value(shape, "", {**ids, member: value}))
-                for value in (known, unknown)
+                for value in (existing_id, unknown_id)
             )
-            if not first[0] or str(first).replace(known, unknown) != str(second).replace(known, unknown):
+            if not first[0] or str(first).replace(existing_id, unknown_id) != str(second).replace(
+                existing_id, unknown_id
+            ):
                 faults.append(f"{service}:{operation} by {member}: {first} and {second}")
     assert not faults, "\n".join(faults)

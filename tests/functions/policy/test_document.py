@@ -261,3 +261,15 @@ def test_operators_accept_the_forms_that_aws_documents(
 ) -> None:
     assert conditions.find_problem(operator, TEAM, [policy_value]) is None
     assert conditions.evaluate(Condition(operator, TEAM, (policy_value,)), {TEAM.casefold(): (value,)}) is expected
+
+
+@pytest.mark.parametrize("operator", ["ArnEquals", "ArnLike", "StringEquals", "StringLike"])
+@pytest.mark.parametrize("service", ["codepipeline", "lambda", "sns", "kms"])
+def test_the_region_of_an_arn_in_a_condition_counts_only_for_kms(operator: str, service: str) -> None:
+    arn = f"arn:aws:{service}:us-east-1:000000000000:web"
+    for name in ("web", "other"):
+        context = {"aws:sourcearn": (f"arn:aws:{service}:local:000000000000:{name}",)}
+        is_same = name == "web" and service != "kms"
+        negated = operator.replace("Equals", "NotEquals").replace("Like", "NotLike")
+        assert conditions.evaluate(conditions.Condition(operator, "aws:SourceArn", (arn,)), context) is is_same
+        assert conditions.evaluate(conditions.Condition(negated, "aws:SourceArn", (arn,)), context) is not is_same
