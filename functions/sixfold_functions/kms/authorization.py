@@ -144,14 +144,18 @@ def authorize(call: Call, lookup: KeyLookup, action: str) -> KeyChanged:
 
 
 def authorize_retirement(call: Call, lookup: KeyLookup, *, is_named_in_grant: bool) -> None:
-    """Checks the permission for RetireGrant. Raises AwsError, with the same error as for an unknown grant.
+    """Checks the permission for RetireGrant. Raises AwsError.
 
     A principal that the grant names needs no Allow, but an explicit Deny applies to it too.
     """
     action = "kms:RetireGrant"
     verdict = _evaluate_policies(call, lookup, action, build_conditions(call, lookup))
     if verdict.explicit or not (verdict.allowed or is_named_in_grant):
-        raise cross_account_error(call)
+        raise AwsError(
+            "AccessDeniedException",
+            f"User: {call.caller.arn} is not authorized to perform: {action} on resource: {lookup.arn} "
+            f"{verdict.format_rejection(action)}",
+        )
     permissions.report_allowed(action, lookup.arn)
 
 

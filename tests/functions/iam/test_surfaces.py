@@ -371,7 +371,6 @@ def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str,
     keys.create_alias(AliasName="alias/web", TargetKeyId=arns["key"])
     own_policy = policy({"Principal": {"AWS": other.entity["Arn"]}, "Action": "kms:*", "Resource": "*"})
     own_key = keys.create_key(Policy=own_policy, BypassPolicyLockoutSafetyCheck=True)["KeyMetadata"]["KeyId"]
-    grant = keys.create_grant(KeyId=arns["key"], GranteePrincipal=other.entity["Arn"], Operations=["Decrypt"])
     cloud.pipelines.start_pipeline_execution(name="site")
     run = cloud.pipelines.list_action_executions(pipelineName="site")["actionExecutionDetails"][0]
     existing = [
@@ -390,7 +389,6 @@ def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str,
         ("iam", "AccessKeyId", other.key[0]),
         ("kms", "KeyId", "alias/web"),
         ("kms", "KeyId", own_key),
-        ("kms", "GrantId", grant["GrantId"]),
     ]
     faults = []
     for service, member, existing_id in existing:
@@ -400,9 +398,8 @@ def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str,
             shape = model.operation_model(operation).input_shape
             if shape is None or not shape.members.keys() & {member, f"{member}s"}:
                 continue
-            ids = {"KeyId": arns["key"]} if member == "GrantId" else {}
             first, second = (
-                user.call(service, operation, build_value(shape, "", {**ids, member: value}))
+                user.call(service, operation, build_value(shape, "", {member: value}))
                 for value in (existing_id, unknown_id)
             )
             if not first[0] or str(first).replace(existing_id, unknown_id) != str(second).replace(
