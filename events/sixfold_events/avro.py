@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN
+from sixfold_events.canonical import ENCRYPTED, SYMBOLS, UNKNOWN, qualify
 from sixfold_events.event import (
     EncryptedValue,
     Event,
@@ -99,6 +99,8 @@ def _without(node: Any, names: set[str]) -> Any:
 
 
 def _build_record(cls: type[Any], namespace: str, named_types: dict[Any, str]) -> Schema:
+    if cls.__struct_config__.array_like:
+        raise EventDefinitionError(f"{cls.__name__}: Avro has no records without field names; remove array_like=True")
     named_types[cls] = f"{namespace}.{cls.__name__}"
     infos = msgspec.structs.fields(cls)
     # A default that differs at the second call, such as a new UUID or the time, would give each process another schema.
@@ -154,14 +156,14 @@ _NO_OPTIONS = Field()
 def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str]) -> Any:
     options = get_options(hint)
     hint = _unwrap(hint)
-    if options.name and options.name in named_types:
+    if options.name and _is_defined(options, hint, path, named_types):
         return named_types[options.name]
     if options.size:
         if hint is not bytes or not options.name:
             raise EventDefinitionError(
                 f"{path}: size= needs a field of type bytes and name=, the name of the Avro type"
             )
-        named_types[options.name] = f"{namespace}.{options.name}"
+        named_types[options.name] = qualify(options.name, None, namespace)
         return {"type": "fixed", "name": options.name, "size": options.size}
     if hint is decimal.Decimal:
         if not 0 <= options.scale <= options.precision or not options.precision:
@@ -187,7 +189,7 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
         symbols = _build_symbols_schema(values, path, None if origin is typing.Literal else _find_unknown_symbol(hint))
         if not options.name:
             return symbols
-        named_types[options.name] = f"{namespace}.{options.name}"
+        named_types[options.name] = qualify(options.name, None, namespace)
         default = {"default": symbols[UNKNOWN]} if UNKNOWN in symbols else {}
         return {"type": "enum", "name": options.name, "symbols": symbols[SYMBOLS], **default}
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
@@ -205,6 +207,15 @@ def _unwrap(hint: Any) -> Any:
     if isinstance(hint, typing.NewType) and hint.__supertype__ in _PRIMITIVES:
         return hint.__supertype__
     return hint
+
+
+def _is_defined(options: Field, hint: Any, path: str, named_types: dict[Any, str]) -> bool:
+    """Whether an earlier field has defined the type `options.name`. Raises EventDefinitionError if it differs."""
+    symbols = [member.value for member in hint] if isinstance(hint, enum.EnumType) else typing.get_args(hint)  # type: ignore[var-annotated]
+    definition = repr((options.size, sorted(map(str, symbols))))
+    if named_types.setdefault((options.name, "definition"), definition) != definition:
+        raise EventDefinitionError(f"{path}: another field has a different type named {options.name!r}; rename one")
+    return options.name in named_types
 
 
 def _build_symbols_schema(values: Sequence[Any], path: str, unknown: str | None = None) -> Schema:
@@ -317,7 +328,13 @@ class Codec:
         self.id = fingerprint(self.schema)
         self.prefix = _PREFIX.pack(MAGIC, self.id)
         self._classes = {named_type: name for named_type, name in named_types.items() if isinstance(named_type, type)}
-        self._parsed = _parse_schema(self.schema, self._classes)
+        try:
+            self._parsed = _parse_schema(self.schema, self._classes)
+        except (fastavro.schema.SchemaParseException, fastavro.schema.UnknownType) as error:
+            raise EventDefinitionError(
+                f"{cls.__name__}: its Avro schema is invalid: {error}; give each Struct and each named type its own "
+                "name, and use only letters, digits and _ in the symbols of a named Enum"
+            ) from error
         self._read: Any = fastavro.schemaless_reader
         self._write: Any = fastavro.schemaless_writer
         hints = typing.get_type_hints(cls)

@@ -19,7 +19,7 @@ import msgspec
 
 from sixfold_events import json_format, protobuf_format
 from sixfold_events.avro import DecodeError, SchemaIdPrefix, codec
-from sixfold_events.event import Event, Format, Tombstone, get_key
+from sixfold_events.event import Event, EventDefinitionError, Format, PlaintextError, Tombstone, get_key
 
 Header = tuple[str, bytes | None]
 """Name and value. Kafka allows headers without a value."""
@@ -102,6 +102,10 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
                 value = schema_prefix.prefix + value
     except msgspec.ValidationError as error:
         raise json_format.to_data_error(error) from None
+    except (PlaintextError, EventDefinitionError, json_format.EventDataError):
+        raise
+    except (ValueError, TypeError, OverflowError) as error:  # such as too many digits, or half a surrogate pair
+        raise json_format.EventDataError(f"a value cannot be written as {declaration.format}: {error}") from error
     if schema_prefix is not None:
         headers += schema_prefix.headers
     return Message(declaration.topic, get_key(event), value, headers, attributes.time_ms)

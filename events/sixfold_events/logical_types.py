@@ -69,6 +69,7 @@ def as_written_by(reader: Any, writer: Any) -> Any:
     `reader` itself if `writer` has no enum or fixed.
     """
     named_types = {_strip_namespace(definition["name"]): definition for definition in _iter_definitions(writer)}
+    named_types |= {definition["name"]: definition for definition in _iter_definitions(writer)}
     if not any(definition["type"] in _NAMED_VALUES for definition in named_types.values()):
         return reader
     return _adapt_reader(reader, writer, named_types, set())
@@ -89,7 +90,7 @@ def _adapt_reader(reader: Any, writer: Any, named_types: dict[str, Any], used: s
         branches = [branch for branch in writer if branch != "null"]
         return _adapt_reader(reader, branches[0], named_types, used) if len(branches) == 1 else reader
     if isinstance(writer, str):
-        writer = named_types.get(_strip_namespace(writer), writer)
+        writer = named_types.get(writer) or named_types.get(_strip_namespace(writer), writer)
     kind = writer["type"] if isinstance(writer, dict) else writer
     target = reader["type"] if isinstance(reader, dict) else reader
     if _NAMED_VALUES.get(kind) == target:

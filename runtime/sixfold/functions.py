@@ -12,6 +12,7 @@ import datetime
 import enum
 import fnmatch
 import inspect
+import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -573,6 +574,10 @@ _RULES = (
         lambda f: f.on_failure is not None and f.on_failure in f.topics,
         "on_failure={f.on_failure!r} is also consumed by the function, so failed records would loop; name another "
         "topic",
+    ),
+    _Rule(
+        lambda f: not re.fullmatch(r"[A-Za-z0-9._-]{1,180}", f.name),
+        "its topics are named after it, so expected 1 to 180 ASCII letters, digits, dots, underscores and dashes; set name=",
     ),
 )
 

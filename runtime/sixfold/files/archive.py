@@ -7,6 +7,7 @@ archives above the size limits.
 
 from __future__ import annotations
 
+import errno
 import functools
 import gzip
 import io
@@ -46,6 +47,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udf
 _ZIP_DIRECTORY_BYTES_MAX = 16 << 20
 """Maximum size of the list of files in a zip archive, which zipfile keeps in memory."""
 _LINK_BYTES_MAX = 4096
+_PATH_ERRORS = (errno.EEXIST, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
 _Opener = Callable[[], IO[bytes]]
 """Opens the content of a member."""
 
@@ -201,9 +203,15 @@ def convert(source: Path, target: Path) -> None:
 
 def convert_to_zip(source: Path, target: Path) -> None:
     """Converts the zip, tar or `.tar.gz` archive `source` into the zip archive `target`. Raises ArchiveError."""
+    names: set[str] = set()
     with zipfile.ZipFile(target, "w") as archive, open_members(source) as members:
         for member, name, open_content in members:
             entry = zipfile.ZipInfo(f"{name}/" if member.isdir() else name)
+            if entry.filename in names:
+                if member.isdir():
+                    continue
+                raise ArchiveError(f"{name} is in the artifact twice")
+            names.add(entry.filename)
             kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
             entry.external_attr = (kind | (0o644 if member.isreg() and not member.mode & 0o100 else 0o755)) << 16
             if member.isreg():
@@ -223,7 +231,7 @@ def unpack(path: Path, target: Path, prefix: str = "") -> None:
     shutil.rmtree(partial, ignore_errors=True)
     partial.mkdir(parents=True)
     links: list[Path] = []
-    with open_members(path) as members:
+    with _translate_path_errors(), open_members(path) as members:
         for member, full_name, open_content in members:
             if not full_name.startswith(prefix):
                 continue
@@ -240,6 +248,19 @@ def unpack(path: Path, target: Path, prefix: str = "") -> None:
     if target.exists():
         shutil.rmtree(target)
     partial.rename(target)
+
+
+@contextmanager
+def _translate_path_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _PATH_ERRORS:
+            raise
+        raise ArchiveError(
+            f"cannot unpack {str(error.filename)[-200:]!r}: {error.strerror}; expected short names, and no path that is "
+            "both a file and a directory"
+        ) from error
 
 
 def _points_into(root: Path, link: Path) -> bool:
@@ -335,6 +356,11 @@ def _check_members(
                 f"{member.name!r} in the artifact has an unsupported type; expected a file, a directory or a symbolic link"
             )
         parts = split_path(member.name)
+        target = os.fsencode(member.linkname)
+        if member.issym() and (not 0 < len(target) < _LINK_BYTES_MAX or b"\0" in target):
+            raise ArchiveError(f"the link {member.name!r} in the artifact has an empty, invalid or too long target")
+        if not parts and not member.isdir():
+            raise ArchiveError(f"the artifact has a file with the path {member.name!r}; expected a name")
         if parts:
             yield member, "/".join(parts), open_content
 
@@ -359,12 +385,18 @@ class _ZipInput(io.FileIO):
             raise ArchiveError(f"the artifact's list of files is larger than {_ZIP_DIRECTORY_BYTES_MAX} bytes")
         return super().read(size)
 
+    def seek(self, position: int, whence: int = os.SEEK_SET, /) -> int:
+        if whence == os.SEEK_SET and position < 0:
+            raise ArchiveError("the artifact is not a valid zip archive: it refers to a position before its start")
+        return super().seek(position, whence)
+
 
 class _LimitedStream:
     """A decompressed stream that raises ArchiveError at the size limits, before memory or disk run out."""
 
     def __init__(self, stream: io.BufferedIOBase) -> None:
         self._stream = stream
+        self._last_read = b""
         self._header_bytes: int | None = 0
         """Bytes that were read for the headers of the next member; None while content is read."""
 
@@ -375,13 +407,19 @@ class _LimitedStream:
             yield member, cast("_Opener", functools.partial(archive.extractfile, member))
             self._header_bytes = 0
         self._header_bytes = None
+        # tarfile ends without an error at a damaged or missing header, and never reaches the checksum of gzip.
+        if self._last_read != bytes(tarfile.BLOCKSIZE):
+            raise ArchiveError("the artifact is not a valid archive: it is truncated or damaged; pack it again")
+        while self.read(1 << 18):
+            pass
 
     def read(self, size: int = -1) -> bytes:
         if self._header_bytes is not None:
             self._header_bytes += size
         if size < 0 or (self._header_bytes or size) > _READ_BYTES_MAX:
             raise ArchiveError(f"a header in the artifact is larger than {_READ_BYTES_MAX} bytes")
-        return self._check_limit(self._stream.read(size))
+        self._last_read = self._check_limit(self._stream.read(size))
+        return self._last_read
 
     def seek(self, position: int, whence: int = 0) -> int:
         if whence == 0 and position > UNPACKED_BYTES_MAX:

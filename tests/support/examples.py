@@ -1,0 +1,20 @@
+"""How many examples a generated test runs."""
+
+from __future__ import annotations
+
+import os
+
+from hypothesis import HealthCheck, settings
+
+FACTOR = int(os.environ.get("SIXFOLD_TEST_EXAMPLES_FACTOR", "1"))
+
+
+def examples(count: int) -> settings:
+    """Runs the same `count` examples each time. `SIXFOLD_TEST_EXAMPLES_FACTOR=50` runs 50 times as many random ones."""
+    return settings(
+        max_examples=count * FACTOR,
+        derandomize=FACTOR == 1,
+        database=None,
+        deadline=None,
+        suppress_health_check=list(HealthCheck),
+    )
