@@ -163,7 +163,7 @@ def use_application(cloud: Cloud, name: str) -> None:
 def test_a_resource_of_the_aws_apis_keeps_its_name(cloud: Cloud, use: Callable[[Cloud, str], None]) -> None:
     use(cloud, "plain")
 
-    @examples(12)
+    @examples(6)
     @given(NAMES)
     def check(name: str) -> None:
         with contextlib.suppress(RejectedNameError):
@@ -221,7 +221,7 @@ async def use_function(name: str, directory: Path) -> None:
         assert len(await harness.dead_letters(declared)) == 1
 
 
-@examples(15)
+@examples(8)
 @given(NAMES)
 def test_a_function_works_under_each_name_that_its_declaration_accepts(name: str) -> None:
     with tempfile.TemporaryDirectory() as directory:

@@ -209,7 +209,7 @@ def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixf
 
 def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_functions_is_valid() -> None:
     declared = [
-        function(on=Odd, name="odd/one", emits=[GitPushed])(handler),
+        function(on=Odd, name="odd.one", emits=[GitPushed])(handler),
         function(on=Odd, name="wide", topics="eu.*")(handler),
         lambda_function(lambda event, context: None, name="raw", topics=["odd", "plain"]),
     ]
