@@ -155,6 +155,8 @@ def list_http_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[Sur
     def attempt(method: str, path: str, **options: Any) -> bool:
         with http.stream(method, path, **options) as response:
             assert response.status_code in (200, 403, 404), response.read()
+            if "event-stream" not in response.headers.get("content-type", ""):  # a live page never ends
+                response.read()
             return response.status_code != 403
 
     def attempt_git(method: str, path: str, **options: Any) -> bool:
