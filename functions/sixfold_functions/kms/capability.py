@@ -30,6 +30,7 @@ capability = Capability(
     field_topics=("kms.requests", "kms.replies"),
     in_every_zone=True,
     home_only=("kms.maintenance", "kms.archive"),
+    deep_checks={"audit-archive": "sixfold_functions.kms.audit.checks:problems"},
 )
 
 audit = Capability(

@@ -33,7 +33,7 @@ from sixfold_events.types.kms import AuditRecordAppended
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.backup import inventory
 from sixfold_functions.kms import handlers
-from sixfold_functions.kms.audit import archiver, checkpoints, entries, merkle, segments, trail
+from sixfold_functions.kms.audit import archiver, checkpoints, checks, entries, merkle, segments, trail
 from sixfold_functions.kms.audit.segments import ArchiveError
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.root_key import root_key
@@ -207,6 +207,8 @@ async def test_each_changed_missing_or_reordered_segment_is_named(audited: Audit
         for other in damaged:
             path.write_bytes(other)
             assert find_named() == [number]
+            (problem,) = checks.problems(audited.process.data_dir)
+            assert path.name in problem.description
         path.write_bytes(segments.encode(forged, audited.signer))  # by an administrator with the root key
         report = trail.verify(part, [])
         assert report.problems or report.segment_problems
@@ -214,6 +216,7 @@ async def test_each_changed_missing_or_reordered_segment_is_named(audited: Audit
         assert find_named() == [number]
         path.write_bytes(content)
     await audited.check_complete()
+    assert not list(checks.problems(audited.process.data_dir))
     paths[0].unlink()
     await audited.expire(2)
     await audited.check_complete()
