@@ -269,6 +269,18 @@ async def test_a_changed_object_is_never_returned(store: content_store.Directory
     assert not (tmp_path / "copy").exists()
 
 
+async def test_containers_that_share_only_the_store_exclude_each_other(
+    store: content_store.DirectoryObjects, tmp_path: Path
+) -> None:
+    await store.put(OWNER, b"content")
+    (tmp_path / "builder").mkdir()
+    mounted = content_store.DirectoryObjects(tmp_path / "builder" / "artifacts")
+    mounted.directory.symlink_to(store.directory)
+    async with mounted.pause_deletion():  # an upload holds the same lock
+        with pytest.raises(BlockingIOError):
+            store.release(store.list_claims())
+
+
 async def test_a_broken_stream_stores_nothing(store: content_store.DirectoryObjects) -> None:
     async def broken() -> AsyncIterator[bytes]:
         yield b"half"

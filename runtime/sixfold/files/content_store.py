@@ -287,7 +287,9 @@ class DirectoryObjects:
 
     @contextlib.contextmanager
     def _lock(self, operation: int) -> Iterator[None]:
-        descriptor = os.open(self.directory.with_suffix(".lock"), os.O_RDWR | os.O_CREAT, 0o600)
+        """Locks the directory itself, because containers may share nothing else."""
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.flock(descriptor, operation)
             yield
