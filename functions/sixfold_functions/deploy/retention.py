@@ -52,15 +52,18 @@ async def find_garbage(collection: Collection) -> Garbage:
 def _select_retained(newest_first: Sequence[DeploymentChanged]) -> list[DeploymentChanged]:
     """Returns the deployments of a group that keep their artifacts.
 
-    These are the newest ones, those that have not ended, and the last good one, which rollbacks and new instances get.
+    These are the newest ones, those that have not ended, and the last good one, which automatic rollbacks and new
+    instances get. The good revision before that one stays too, for `sixfold deploy rollback`.
     """
-    good = [
+    succeeded = [deployment for deployment in newest_first if deployment.status == model.SUCCEEDED]
+    good = [deployment for deployment in succeeded if not model.is_repair(deployment)]
+    previous = [
         deployment
-        for deployment in newest_first
-        if deployment.status == model.SUCCEEDED and not model.is_repair(deployment)
+        for deployment in succeeded
+        if good and deployment.number < good[0].number and deployment.artifact != good[0].artifact
     ]
     active = [deployment for deployment in newest_first if deployment.status not in model.ENDED]
-    return [*newest_first[:REVISIONS_MAX], *active, *good[:1]]
+    return [*newest_first[:REVISIONS_MAX], *active, *good[:1], *previous[:1]]
 
 
 def _iter_references(

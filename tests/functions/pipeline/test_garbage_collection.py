@@ -62,6 +62,7 @@ class Scenario:
         """What can be uploaded to LFS. Revisions are added, so that owners of different kinds share objects."""
         self.commands_handled = 0
         self.pushes = 0
+        self.failure_rate = 0.3
 
     def create_id(self) -> str:
         return str(uuid.UUID(int=self.rng.getrandbits(128)))
@@ -115,7 +116,7 @@ class Scenario:
     async def report(self, command: AgentCommandIssued) -> None:
         owner = await self.process.objects.find_owner(command.artifact, [owners.APPLICATION])
         assert await self.process.objects.is_intact(owner, command.artifact)
-        status = model.FAILED if self.rng.random() < 0.3 else model.SUCCEEDED
+        status = model.FAILED if self.rng.random() < self.failure_rate else model.SUCCEEDED
         reports = [
             DeploymentStepReported(
                 group_id=json.loads(command.payload)["group_id"],
@@ -186,7 +187,13 @@ class Scenario:
             states = [state for state in latest.values() if state.group_id == group.id]
             good = [state for state in states if state.status == model.SUCCEEDED and not model.is_repair(state)]
             running = [state for state in states if state.status not in model.ENDED]
-            for state in (*states[-REVISIONS_MAX:], *good[-1:], *running):
+            previous = [
+                state
+                for last in good[-1:]
+                for state in states[: states.index(last)]
+                if state.status == model.SUCCEEDED and state.artifact != last.artifact
+            ]
+            for state in (*states[-REVISIONS_MAX:], *good[-1:], *previous[-1:], *running):
                 references.add((self.get_holder(state, group.application_id), state.artifact))
         return references
 
@@ -255,7 +262,25 @@ async def test_what_is_referenced_stays_with_its_owners_and_all_else_is_deleted(
                 await scenario.check()
         await scenario.run_agent()
         await scenario.check()
-        assert len((await deploy.read_history(scenario.process)).deployments) <= HISTORY_MAX + 2 * (REVISIONS_MAX + 1)
+        assert len((await deploy.read_history(scenario.process)).deployments) <= HISTORY_MAX + 2 * (REVISIONS_MAX + 2)
+
+
+async def test_repeated_deployments_of_a_revision_leave_the_previous_one_for_a_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "REVISIONS_MAX", REVISIONS_MAX)
+    async with open_scenario(tmp_path, 0) as scenario:
+        scenario.failure_rate = 0
+        objects, archive, digests = scenario.process.objects, tmp_path / "tgz", []
+        for version in (1, 2, 3, 3, 3):
+            bundle.pack(write_files(tmp_path / "revision", hooks(AfterInstall=f"echo {version}")), archive)
+            deployment_id = scenario.create_id()
+            digests.append(await objects.put(deploy.build_deployment_owner(deployment_id), archive))
+            await scenario.harness.publish(build_request(deployment_id, digests[-1]))
+            await scenario.harness.until_idle()
+            await scenario.run_agent()
+        await garbage_collection.collect(scenario.process, CAPABILITIES)
+        assert {claim.digest for claim in objects.list_claims()} == set(digests[1:])
 
 
 async def test_nothing_is_deleted_while_it_may_be_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
