@@ -183,6 +183,9 @@ class Function(Generic[P, R]):
     reads: tuple[type[Event], ...] = ()
     """Event types whose topics the handler reads itself, in addition to its input. `sixfold kafka-acls` grants the
     access."""
+    deletes: tuple[type[Event], ...] = ()
+    """Event types from whose topics the handler deletes records. `sixfold kafka-acls` grants that, and access to the
+    progress of the functions that consume them."""
     topic_patterns: tuple[str, ...] = ()
     """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead
     of their own topics."""
@@ -345,6 +348,7 @@ def function(
     emits: type[Event] | Sequence[type[Event]] = (),
     replies: type[Event] | Sequence[type[Event]] = (),
     reads: type[Event] | Sequence[type[Event]] = (),
+    deletes: type[Event] | Sequence[type[Event]] = (),
     topics: str | Sequence[str] = (),
     name: str | None = None,
     key_by: KeyBy | None = None,
@@ -404,6 +408,7 @@ def function(
             emits=_to_types(emits),
             replies=_to_types(replies),
             reads=_to_types(reads),
+            deletes=_to_types(deletes),
             topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
             ordering=ordering or ("time" if specs or key_by else "partition"),
             key_by=_to_key_by(key_by),
@@ -611,7 +616,7 @@ def _check_types(function: Function[Any, Any]) -> None:
     if not accepts_event_and_context(function.handler):
         signature = get_signature(function.handler)
         raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
-    for option in ("on", "emits", "replies", "reads"):
+    for option in ("on", "emits", "replies", "reads", "deletes"):
         for cls in getattr(function, option):
             if not (isinstance(cls, type) and issubclass(cls, Event)):
                 raise FunctionDefinitionError(f"{name}: {option}= contains {cls!r}, expected an event class")

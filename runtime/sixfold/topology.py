@@ -58,6 +58,10 @@ class Topology:
         """
         return self._writers.get(name, {}).get(topic, frozenset())
 
+    def list_consumers(self, topic: str) -> list[str]:
+        """Returns the names of the functions that name `topic` as an input."""
+        return [name for name, function in self.functions.items() if topic in function.topics]
+
     def forwards_origin(self, name: str) -> bool:
         """Whether a time-ordered function awaits the function `name`, directly or through ordinary functions."""
         return name in self._awaited

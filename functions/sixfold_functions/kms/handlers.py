@@ -167,6 +167,7 @@ async def checkpoint(events: list[AuditRecordAppended | AuditRecordsAppended], c
     every="* * * * *",
     emits=(AuditArchiveChanged,),
     reads=(AuditRecordAppended, AuditCheckpointed, AuditArchiveChanged),
+    deletes=(AuditRecordAppended, AuditCheckpointed),
     timeout_s=600,
 )
 async def archive(tick: ScheduleFired, ctx: Context) -> None:

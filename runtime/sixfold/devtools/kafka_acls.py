@@ -113,6 +113,10 @@ def _list_own_grants(
             allow("topic", name, _DESCRIBE, reason, pattern)
     for cls in function.reads:
         allow("topic", cls.__event__.topic, _READ, "reads")
+    for topic in (cls.__event__.topic for cls in function.deletes):
+        allow("topic", topic, ("Delete", *_DESCRIBE), "deletes records")
+        for consumer in topology.list_consumers(topic):
+            allow("group", consumer, ("Describe",), f"awaits {consumer}")
     allow("group", function.name, ("Read", "Describe"), "its consumer group")
     for topic in function.output_topics:
         allow("topic", topic, _WRITE, "emits")

@@ -120,6 +120,14 @@ def test_system_functions_may_read_the_topics_that_they_follow(declared: AnyFunc
     }
 
 
+def test_the_archiver_may_delete_the_records_that_were_signed(sixfold: Sixfold) -> None:
+    grants = sixfold.json("kafka-acls", "kms.archive")
+    operations = {(grant["resource"], grant["name"]): grant["operations"] for grant in grants}
+    deletable = {name for (_, name), allowed in operations.items() if "Delete" in allowed}
+    assert deletable == {"kms.audit", "kms.audit.checkpoints"}
+    assert operations["group", "kms.checkpoint"] == ["Describe"]
+
+
 def test_topic_patterns_become_prefixes_or_known_topics() -> None:
     topics = ("eu.orders", "us.orders", "orders")
     declared = function(name="f", on=In, topics=["eu.*", "*.orders", "plain"])(handler)

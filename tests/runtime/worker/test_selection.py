@@ -208,7 +208,7 @@ async def test_a_function_with_encrypted_fields_gets_tombstones() -> None:
         ({"filter": [5]}, "filter: the pattern: expected an object, found 5"),
         *(
             ({option: ["orders"]}, f"take: {option}= contains 'orders', expected an event class")
-            for option in ("on", "emits", "replies", "reads")
+            for option in ("on", "emits", "replies", "reads", "deletes")
         ),
     ],
 )
