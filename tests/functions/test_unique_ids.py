@@ -723,6 +723,24 @@ def test_a_rename_does_not_end_a_deny(cloud: Cloud, operation: str, index: int) 
     kind.rename(cloud, old, new)
 
 
+@pytest.mark.parametrize("index", [-2, -1], ids=["username", "PrincipalArn"])
+@pytest.mark.parametrize("principal", ["*", f"{IAM}:root", f"{IAM}:user/{{}}"])
+def test_a_rename_does_not_end_a_deny_in_a_key_policy(cloud: Cloud, principal: str, index: int) -> None:
+    first, old, new = create_user(cloud, unique("first")), unique("old"), unique("new")
+
+    def build_policy(principal_name: str, *denied_names: str) -> str:
+        denied = {"Principal": {"AWS": principal.format(principal_name)}}
+        denies = [list_denies("CreateUser", name)[index] | denied for name in denied_names]
+        return policy({"Principal": ROOT, "Action": "kms:*", "Resource": "*"}, *denies)
+
+    key_id = cloud.kms.create_key(Policy=build_policy(first, old))["KeyMetadata"]["KeyId"]
+    cloud.iam.update_user(UserName=first, NewUserName=old)  # the Deny begins to apply
+    with pytest.raises(ClientError, match=f"would end a Deny in a policy of key {key_id}"):
+        cloud.iam.update_user(UserName=old, NewUserName=new)
+    cloud.kms.put_key_policy(KeyId=key_id, Policy=build_policy(old, old, new))
+    cloud.iam.update_user(UserName=old, NewUserName=new)
+
+
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_a_repository_does_not_get_the_role_of_a_pipeline_of_the_api(cloud: Cloud, *, is_renamed: bool) -> None:
     name, new = unique("old"), unique("new")

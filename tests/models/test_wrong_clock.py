@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
+import os
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
@@ -16,8 +17,9 @@ from typing import Any
 
 import pytest
 from tests.functions.backup import test_backup
-from tests.functions.deploy.rollout_driver import World
+from tests.functions.deploy.rollout_driver import LIMITS, World
 from tests.functions.kms.local_system import CAPABILITIES
+from tests.functions.kms.test_import_material import wrap_material
 
 from sixfold import Context, function
 from sixfold import clock as clocks
@@ -26,15 +28,19 @@ from sixfold.catalog import Catalog
 from sixfold.cli import doctor
 from sixfold.clock_guard import ClockGuard
 from sixfold.functions import AnyFunction
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.testing import Harness, ManualClock, simulation
 from sixfold_events import Event
-from sixfold_events.types.deploy import DeploymentChanged
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentTimerFired
 from sixfold_events.types.kms import KeyChanged, KeyRequested
 from sixfold_events.types.system import ScheduleFired
 from sixfold_functions.backup import service as backup_service
+from sixfold_functions.deploy.agent.state_directory import REVISIONS_MAX, StateDirectory
 from sixfold_functions.deploy.client import History
+from sixfold_functions.iam import topics as iam_topics
+from sixfold_functions.iam.sts.service import TokenReplayCache
 from sixfold_functions.kms import engine as engines
 from sixfold_functions.kms import key_store, signed_requests
 from sixfold_functions.root_key.vault import Vault
@@ -123,7 +129,10 @@ async def _call_kms(process: Process, operation: str, **parameters: Any) -> Any:
         signature=b"",
     )
     await engine.catch_up(0.0)
-    outcome = await engine.perform(request, parameters, engine.build_caller(engine.create_operator_session("test")))
+    caller = engine.build_caller(engine.create_operator_session("test"))
+    if operation in ("GetParametersForImport", "Encrypt"):
+        return (await engine.perform_read(operation, parameters, "local", caller)).result
+    outcome = await engine.perform(request, parameters, caller)
     await Publisher(process.require_bus(), source="/test", clock=process.clock).publish(*outcome.changes)
     await engine.catch_up(0.0)
     return outcome.result
@@ -316,6 +325,22 @@ async def check_deployments(machine: Machine) -> None:
             assert names == [f"d{index}" for index in range(number, -1, -1)], "wrong order"
 
 
+async def check_used_tokens(machine: Machine) -> None:
+    """Another token is used while the clock is ahead. The first one is valid again after the correction."""
+    async for number in machine.restart_repeatedly():
+        async with machine.run_process() as process:
+            await process.require_bus().create_topics(iam_topics.topics)
+            cache = TokenReplayCache(process)
+            await cache.use("issuer", f"first {number}", "call 1")
+            step_s = machine.rng.choice(DURATIONS_S)
+            machine.clock.step(step_s)
+            await cache.use("issuer", f"second {number}", "call 2")
+            machine.clock.step(-step_s)
+            with pytest.raises(AwsError, match="already used"):
+                await cache.use("issuer", f"first {number}", "call 3")
+            await cache.close()
+
+
 async def check_backup(machine: Machine) -> None:
     """The retention is two days. The newest point must also have the newest data."""
     stored_s: dict[int, float] = {}
@@ -348,6 +373,7 @@ SCENARIOS: list[Scenario] = [
     check_row_expiry,
     check_deduplication,
     check_deployments,
+    check_used_tokens,
     check_backup,
 ]
 
@@ -394,3 +420,57 @@ def test_a_key_waits_on_each_machine_and_until_downtime_is_confirmed(
         assert not list(doctor.check_clock(machine.data_dir, machine.clock))
 
     simulation.run(run())
+
+
+def test_imported_material_returns_after_a_step_and_is_deleted_when_it_has_certainly_expired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = Machine(0, test_backup.set_up(tmp_path, monkeypatch))
+
+    async def run() -> None:
+        async with machine.run_process() as process:
+            key_id = (await _call_kms(process, "CreateKey", Origin="EXTERNAL"))["KeyMetadata"]["KeyId"]
+            algorithm = "RSAES_OAEP_SHA_256"
+            wrapping = {"WrappingAlgorithm": algorithm, "WrappingKeySpec": "RSA_2048"}
+            parameters = await _call_kms(process, "GetParametersForImport", KeyId=key_id, **wrapping)
+            await _call_kms(
+                process,
+                "ImportKeyMaterial",
+                KeyId=key_id,
+                ImportToken=parameters["ImportToken"],
+                EncryptedKeyMaterial=wrap_material(parameters, algorithm, bytes(32)),
+                ValidTo=datetime.datetime.fromtimestamp(machine.clock.now() + DAY_S, datetime.UTC),
+            )
+            machine.clock.step(40 * DAY_S)
+            await _maintain_keys(process)
+            with pytest.raises(AwsError, match="pending import"):
+                await _call_kms(process, "Encrypt", KeyId=key_id, Plaintext=b"x")
+            machine.clock.step(-40 * DAY_S)
+            await _call_kms(process, "Encrypt", KeyId=key_id, Plaintext=b"x")
+            machine.advance(DAY_S + 1)
+            assert not (await _maintain_keys(process))[key_id].versions
+
+    simulation.run(run())
+
+
+def test_a_silent_agent_times_out_after_the_clock_was_set_back() -> None:
+    world = World("a")
+    world.now_ms = 100 * DAY_S * 1000
+    world.request("d1")
+    world.now_ms = world.timer_ms - 40 * DAY_S * 1000  # the timer has a delay, so it fires in time
+    world.send(DeploymentTimerFired(group_id="g", due_at_ms=world.timer_ms))
+    assert world.state("d1").status == "InProgress"
+    world.wait((LIMITS.step_ms_max + LIMITS.grace_ms) / 1000)
+    assert world.state("d1").status == "Failed"
+
+
+def test_an_agent_keeps_its_installed_and_current_revisions_whatever_their_dates(tmp_path: Path) -> None:
+    directory = StateDirectory(tmp_path)
+    names = ["installed", "current", *(f"d{number}" for number in range(REVISIONS_MAX))]
+    for changed_s, name in enumerate(names):
+        (directory.revision("g", name) / "archive").mkdir(parents=True)
+        os.utime(directory.revision("g", name), (changed_s, changed_s))
+    directory.plan("g").parent.mkdir(exist_ok=True)
+    directory.set_last_install("g", "installed")
+    directory.prune("g", "current")
+    assert [name for name in names if not directory.revision("g", name).exists()] == ["d0", "d1"]

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from tests.runtime.sample_events import Bill, batched
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Function, PermanentError, Tumbling, function, publisher
+from sixfold import Context, Event, Function, PermanentError, Tumbling, function, origin, publisher
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record, TopicPartition
 from sixfold.devtools import recording, replay
@@ -91,6 +91,34 @@ async def test_replay_of_late_records_finds_no_difference() -> None:
             await deliver(harness, replace(record, timestamp_ms=clocks.now_ms(harness.clock) - 9000 + at_ms))
         recorded = await record_function(harness, summing())
     assert await compare_replay(recorded, summing()) == ([], 2)
+
+
+@pytest.mark.parametrize(("writer", "order"), [("paying", [2, 1]), ("undeclared", [1, 2])])
+async def test_replay_accepts_the_same_origins_as_the_worker(writer: str, order: list[int]) -> None:
+    handled: list[int] = []
+
+    @function(on=Bill, emits=Paid, name="paying")
+    async def paying(event: Bill, ctx: Context) -> None:
+        """Only declares a writer."""
+
+    @function(on=Paid, name="summing", ordering="time")
+    async def ordered(event: Paid, ctx: Context) -> None:
+        handled.append(event.cents)
+
+    async with Harness(paying, ordered) as harness:
+        first, second = (
+            publisher.create_record(Paid(who="a", cents=cents), source="/test", clock=harness.clock) for cents in (1, 2)
+        )
+        earlier = origin.create((clocks.now_ms(harness.clock) - 1) * 1000, "bills", 0, 0)
+        headers = [*second.headers, (origin.HEADER, origin.add_hop(earlier, writer, 0))]
+        await harness.publish_records(first, replace(second, headers=headers))
+        await harness.advance(60)
+        recorded = await record_function(harness, ordered)
+    assert handled == order
+    handled.clear()
+    result = await replay.replay(recorded, ordered, REGISTRY)
+    assert handled == order
+    assert any("undeclared" in note for note in result.notes) == (writer == "undeclared")
 
 
 def summing_minutes(*, factor: int = 1) -> Function[..., Any]:

@@ -109,7 +109,7 @@ class GroupChanged(Event, topic="iam.directory", key="entry"):
     deleted: bool = False
 
 
-class AccessKeyChanged(Event, topic="iam.directory", key="entry"):
+class AccessKeyChanged(Event, topic="iam.directory", key="entry", version=2):
     """The current state of a user's access key.
 
     The secret is not stored; it is derived from the id with the root key.
@@ -122,6 +122,8 @@ class AccessKeyChanged(Event, topic="iam.directory", key="entry"):
     created_at_ms: int
     active: bool = True
     deleted: bool = False
+    idempotency_key: str = ""
+    """Identifies the call that created the key."""
 
 
 class AccessKeyUsed(Event, topic="iam.directory", key="entry"):
@@ -135,7 +137,7 @@ class AccessKeyUsed(Event, topic="iam.directory", key="entry"):
     region: str
 
 
-class PolicyChanged(Event, topic="iam.directory", key="entry"):
+class PolicyChanged(Event, topic="iam.directory", key="entry", version=2):
     """The current state of a managed policy, which several roles and users can share."""
 
     entry: str
@@ -157,6 +159,8 @@ class PolicyChanged(Event, topic="iam.directory", key="entry"):
     description: str = ""
     tags: dict[str, str] = msgspec.field(default_factory=dict)
     deleted: bool = False
+    idempotency_keys: dict[str, str] = msgspec.field(default_factory=dict)
+    """By version: identifies the call of CreatePolicyVersion that created it."""
 
 
 class TokenUsed(Event, topic="identity.tokens", key="token"):

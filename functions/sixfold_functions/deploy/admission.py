@@ -12,11 +12,13 @@ from sixfold import Context
 from sixfold_events import Event
 from sixfold_events.types.deploy import (
     DeployCatalogChanged,
+    DeploymentChanged,
     DeploymentRequested,
+    DeploymentStopRequested,
     GroupMembershipChanged,
     TrafficChangeRequested,
 )
-from sixfold_functions.deploy import catalog
+from sixfold_functions.deploy import catalog, client
 from sixfold_functions.deploy.entries import Instance
 
 _IDENTIFIER = re.compile(r"[A-Za-z0-9.@_:-]{1,200}")
@@ -69,6 +71,16 @@ async def ensure_group(request: DeploymentRequested, ctx: Context) -> str:
         group = catalog.new_group(application.id, request.group, str(uuid.uuid4()))
         await catalog.write(ctx.process, *changes, catalog.GROUPS.put(group.id, group))
     return group.id
+
+
+async def find_group_to_stop(request: DeploymentStopRequested, ctx: Context) -> str | None:
+    """Returns the id of the group that has the request's deployment, even if it was renamed."""
+    history = await ctx.process.view(DeploymentChanged.__event__.topic, client.History)
+    if deployment := history.deployments.get(request.deployment_id):
+        return deployment.group_id
+    # `deploy.step` has not announced the deployment yet.
+    group = (await catalog.read(ctx.process)).find_group(request.application, request.group)
+    return group.id if group else None
 
 
 def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalog.Catalog, at_ms: int) -> list[Event]:

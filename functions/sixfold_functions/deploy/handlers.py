@@ -72,6 +72,7 @@ ALARM_CHECK_AGE_MS_MAX = 30_000
         DeployCatalogChanged,
         TrafficChangeRequested,
     ],
+    reads=DeploymentChanged,
     retry=RETRY,
 )
 async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCatalogChanged, ctx: Context) -> None:
@@ -82,9 +83,9 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
         spec = msgspec.convert(event, DeploymentSpec, from_attributes=True)
         ctx.emit(DeploymentAccepted(group_id=group_id, spec=spec, problem=problem))
     elif isinstance(event, DeploymentStopRequested):
-        if group := (await catalog.read(ctx.process)).find_group(event.application, event.group):
+        if stopped_group_id := await admission.find_group_to_stop(event, ctx):
             stop = DeploymentSignalled(
-                group_id=group.id,
+                group_id=stopped_group_id,
                 deployment_id=event.deployment_id,
                 signal="stop",
                 reason=event.reason,

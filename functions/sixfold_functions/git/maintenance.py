@@ -106,7 +106,8 @@ class RepositoryMaintenance:
             while self._unpacked:
                 name = self._unpacked.pop()
                 try:
-                    await packing.repack_if_needed(self._repositories.path(name), self._repositories.settings)
+                    path = self._repositories.path(name)
+                    await packing.repack_if_needed(path, self._repositories.settings, self._repositories.clock_guard)
                 except client.RepositoryNotFoundError:
                     pass  # the repository was deleted after the push
                 except Exception as error:  # retried after the next push

@@ -71,7 +71,7 @@ async def update(
             await on_allowed()
         if new == NO_COMMIT:
             await maintenance.event_publisher.prepare_deletion(repository, [ref], actor)
-        packing.remove_stale_ref_locks(path, [ref])
+        packing.remove_stale_ref_locks(path, [ref], repositories.clock_guard)
         try:
             await client.git(f"--git-dir={path}", "update-ref", "--no-deref", ref, new, old, extra=environment)
         except BaseException as error:

@@ -8,7 +8,7 @@ Policies refer to resources by name. Two rules keep that safe:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,9 +18,11 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
+from sixfold_events import Event
+from sixfold_events.types.kms import KeyChanged
 from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.iam import admin, authorization
-from sixfold_functions.iam.directory import Directory, Role, User
+from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys, denies, document, trust_policy
 from sixfold_functions.policy.conditions import Context
@@ -33,6 +35,36 @@ class Rename(NamedTuple):
     """The new ARN by the old one, for the resource and for all others whose ARNs contain its name."""
     user: User | None = None
     """If a user is renamed: the user after the rename."""
+    kms_keys: Sequence[KeyChanged] = ()
+    """If a user is renamed: the result of `read_kms_keys`."""
+
+
+class _KmsKeys:
+    """The KMS keys that have their own policy, by record key."""
+
+    def __init__(self) -> None:
+        self.keys: dict[str, KeyChanged] = {}
+
+    def apply(self, event: Event) -> None:
+        if not isinstance(event, KeyChanged):
+            return
+        if event.policy and event.state != "Deleted":
+            self.keys[event.entry] = event
+        else:
+            self.delete(event.entry)
+
+    def delete(self, entry: str) -> None:
+        self.keys.pop(entry, None)
+
+
+async def read_kms_keys(process: Process) -> list[KeyChanged]:
+    """Returns the KMS keys of all regions that have their own policy; none in a system without KMS. Raises BusError."""
+    topic = KeyChanged.__event__.topic
+    if topic not in await process.require_bus().topics():
+        return []
+    process.registry.add(KeyChanged)  # KMS may run in another process only
+    view = await process.view(topic, _KmsKeys)
+    return list(view.keys.values())
 
 
 class _Holder(NamedTuple):
@@ -50,12 +82,13 @@ def check_rename(
 ) -> None:
     """Raises AwsError with `code` if a Deny applies before the rename, and no equal one applies after it.
 
-    The policies of all users, groups and roles count, because a denied user could ask someone else to rename.
+    The policies of all users, groups and roles count, because a denied user could ask someone else to rename. So do
+    the statements of key policies that apply to a renamed user.
     """
     for holder in _iter_holders(directory, session, rename):
         for old_arn, new_arn in rename.arns.items():
             if denies.is_ended(holder.statements, old_arn, new_arn, holder.context, holder.renamed_keys):
-                owner = holder.label if session.kind == sessions.ROOT else "a user, group or role"
+                owner = holder.label if session.kind == sessions.ROOT else "a user, group, role or key"
                 raise AwsError(
                     code,
                     f"The rename would end a Deny in a policy of {owner}: it applies to {old_arn}, but not to "
@@ -70,6 +103,8 @@ def _iter_holders(directory: Directory, session: sessions.Session, rename: Renam
         is_renamed = rename.user is not None and rename.user.unique_id == user.unique_id
         if rename.user is not None and is_renamed:
             old_keys, new_keys = _describe(user), _describe(rename.user)
+            for key in rename.kms_keys:
+                yield _Holder(f"key {key.key_id}", _list_key_statements(key, user), old_keys, new_keys)
         statements = _list_statements(directory, user)
         yield _Holder(f"user {user.name}", statements, _describe(user), new_keys if is_renamed else {})
     for old_arn, new_arn in rename.arns.items():
@@ -93,6 +128,14 @@ def _list_statements(directory: Directory, entity: Role | User) -> list[document
     managed = [managed.policy for arn in arns if arn and (managed := directory.find_managed_policy(arn))]
     inline = [named_policy.policy for owner in owners for named_policy in owner.inline]
     return [statement for policy in (*inline, *managed) for statement in policy]
+
+
+def _list_key_statements(key: KeyChanged, user: User) -> list[document.Statement]:
+    """Returns the statements of a key policy whose `Principal` includes `user`, without that element."""
+    arns = document.select_caller_arns([user.arn], user.unique_id, key.principal_ids)
+    principals = {document.Principal("AWS", arn) for arn in ("*", f"arn:aws:iam::{ACCOUNT}:root", *arns)}
+    statements = document.parse_key_policy(key.policy)
+    return [statement._replace(principals=()) for statement in statements if principals & set(statement.principals)]
 
 
 def _describe(entity: Role | User) -> Context:

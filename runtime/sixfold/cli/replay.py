@@ -28,6 +28,7 @@ from sixfold.devtools.shadow import Report, Shadow, generate_run_id
 from sixfold.errors import UsageError, unknown_name_error
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.topology import Topology
 from sixfold.waits import Wait
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
@@ -69,8 +70,9 @@ def record(
     if out.exists():  # fail before the work, not after it
         raise recording.CaptureError(f"{out} already exists and is never overwritten; choose another name")
     function = invoke.resolve_function(ctx, name) if name is not None else None
+    topology = _load_topology(ctx, function, name) if function and name else Topology()
     with Wait(f"recording {topic or name}"):
-        recorded, size = base.run(_record(ctx, function, topic or "", start, count, out))
+        recorded, size = base.run(_record(ctx, function, topology, topic or "", start, count, out))
     summary = {
         "file": str(out),
         "bytes": size,
@@ -88,10 +90,18 @@ def record(
     return Result(summary, message)
 
 
+def _load_topology(ctx: typer.Context, function: AnyFunction, name: str) -> Topology:
+    """Returns the topology that `sixfold run NAME` has."""
+    settings = base.get_settings(ctx)
+    references = [name] if user_code.is_reference(name) or user_code.is_module(name, base.get_catalog(ctx)) else []
+    return user_code.load_worker_topology([function], [*settings.apps, *references], settings.only)
+
+
 async def _record(
-    ctx: typer.Context, function: AnyFunction | None, topic: str, start: str, count: int, out: Path
+    ctx: typer.Context, function: AnyFunction | None, topology: Topology, topic: str, start: str, count: int, out: Path
 ) -> tuple[recording.Recording, int]:
     async with base.process(ctx) as process:
+        process.topology = topology
         event_bus = process.require_bus()
         if function is not None:
             partitions = await recording.list_source_partitions(event_bus, function)

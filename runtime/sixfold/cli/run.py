@@ -394,7 +394,7 @@ def _needs_child_processes(functions: Sequence[AnyFunction], processes: _Process
 
 def _list_user_consumers(functions: Sequence[AnyFunction]) -> Sequence[str]:
     """Returns the names of the user's functions that consume a topic. Each runs in its own process."""
-    return plan.list_consuming_functions(function for function in functions if not _is_installed(function))
+    return plan.list_consuming_functions(function for function in functions if not user_code.is_installed(function))
 
 
 def _run_child_processes(
@@ -572,13 +572,11 @@ def _get_function(name: str, catalog: Catalog) -> AnyFunction:
 def _build_worker_entrypoint(
     functions: tuple[AnyFunction, ...], cli_settings: base.Settings, *, run_all: bool, references: Sequence[str] = ()
 ) -> entrypoint.Entrypoint:
-    # The user's functions are one application, and the installed ones are another.
-    if run_all or all(map(_is_installed, functions)):
-        topology = Topology(load_catalog(only=cli_settings.only).functions.values())
-    else:
-        topology = user_code.load_topology(dict.fromkeys([*cli_settings.apps, *references]))
+    topology = user_code.load_worker_topology(
+        () if run_all else functions, [*cli_settings.apps, *references], cli_settings.only
+    )
     user_catalog = load_catalog(
-        [function for function in functions if not _is_installed(function)], only=cli_settings.only
+        [function for function in functions if not user_code.is_installed(function)], only=cli_settings.only
     )
     return entrypoint.Entrypoint(
         name=plan.FUNCTIONS if run_all else "run." + _join_names(functions),
@@ -587,16 +585,12 @@ def _build_worker_entrypoint(
         run=functools.partial(_run_worker, functions, user_catalog, topology, run_all=run_all),
         bus_url=cli_settings.bus_url,
         is_singleton=False,
-        runs_handlers=not run_all and not all(map(_is_installed, functions)),
+        runs_handlers=not run_all and not all(map(user_code.is_installed, functions)),
     )
 
 
 def _join_names(functions: Sequence[AnyFunction]) -> str:
     return "+".join(function.name for function in functions)[:64]
-
-
-def _is_installed(function: AnyFunction) -> bool:
-    return load_catalog().functions.get(function.name) is function
 
 
 async def _run_worker(

@@ -9,14 +9,14 @@ import importlib.util
 import re
 import sys
 import types
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from sixfold import capability, errors, tracebacks
 from sixfold.app import App
-from sixfold.catalog import Catalog
+from sixfold.catalog import Catalog, load_catalog
 from sixfold.functions import AnyFunction, Function
 from sixfold.services import Service
 from sixfold.topology import Topology
@@ -93,6 +93,21 @@ def load_topology(references: Iterable[str]) -> Topology:
             functions += _list_module_functions(resolve_reference(module_path))
         functions += named
     return Topology(functions)
+
+
+def load_worker_topology(functions: Iterable[AnyFunction], references: Iterable[str], only: Sequence[str]) -> Topology:
+    """Returns the topology of a worker that runs `functions`. Raises AppReferenceError.
+
+    The user's functions, which `references` name, are one application. Those of the capabilities `only` are another.
+    """
+    if all(map(is_installed, functions)):
+        return Topology(load_catalog(only=only).functions.values())
+    return load_topology(dict.fromkeys(references))
+
+
+def is_installed(function: AnyFunction) -> bool:
+    """Whether `function` belongs to an installed capability."""
+    return load_catalog().functions.get(function.name) is function
 
 
 def _list_module_functions(module: types.ModuleType) -> tuple[AnyFunction, ...]:

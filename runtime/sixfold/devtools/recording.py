@@ -35,7 +35,8 @@ from sixfold_events import DecodeError, avro, cloudevents
 # =========  =========================================================================================================
 # `head`     `format` ("sixfold-capture"), `version` (1), `function` (null for plain topics), `captured_ms`, and
 #            `partitions`: of each its `topic`, `partition`, `log_start`, the captured range `first` to `end`, and
-#            `committed`, up to where the function had handled it (null: nothing)
+#            `committed`, up to where the function had handled it (null: nothing);
+#            `writers`: by topic, the functions whose origins the function accepts
 # `schema`   `id` (a number, or a GUID as text) and the Avro `schema` that the records' bytes name
 # `record`   `topic`, `partition`, `offset`, `timestamp_ms`, `key`, `value`, `headers`, as in the log
 # `output`   the same, for a record that the function emitted for one of them
@@ -78,6 +79,8 @@ class HeadLine(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", tag=
     function: str | None = None
     captured_ms: int
     partitions: list[PartitionRange]
+    writers: dict[str, list[str]] = {}
+    """By topic, the names of the functions whose origins the recorded function accepts."""
 
 
 class SchemaLine(msgspec.Struct, frozen=True, tag_field="kind", tag="schema"):
@@ -277,14 +280,19 @@ async def capture(
     rows: list[RowLine] = []
     outputs: list[base.Record] = []
     letters: list[DeadLetterLine] = []
+    writers: dict[str, list[str]] = {}
     if function is not None:
+        writers = {tp.topic: sorted(process.topology.get_writers(function.name, tp.topic)) for tp in starts}
         committed, rows = await take_consistent_snapshot(bus, function, list(starts))
         outputs = [record async for record in _read_outputs(bus, function, inputs)]
         letters = [letter async for letter in _read_dead_letters(bus, function, inputs)]
     parts = [await _build_range(bus, tp, start, inputs, committed.get(tp)) for tp, start in sorted(starts.items())]
     return Recording(
         head=HeadLine(
-            function=function.name if function is not None else None, captured_ms=captured_ms, partitions=parts
+            function=function.name if function is not None else None,
+            captured_ms=captured_ms,
+            partitions=parts,
+            writers=writers,
         ),
         schemas=await _collect_schemas(process, [*inputs, *outputs]),
         records=[_to_line(RecordLine, record) for record in inputs],

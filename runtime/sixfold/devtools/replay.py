@@ -234,18 +234,25 @@ class _Replayer:
         yield from [batch for batch in batches.values() if batch]
 
     def _sort_by_origin(self, records: Sequence[Record]) -> list[Record]:
-        """Gives the records their origins. Any valid header counts, because a recording has no topology."""
+        """Gives the records their origins as the recorded worker did, and notes whose origins were ignored."""
         readers: dict[tuple[str, int], OriginReader] = {}
         stamped = []
+        ignored_writers: set[str] = set()
         for record in records:
-            inherited = dict(record.headers).get(origin.HEADER)
-            if inherited is not None and origin.parse_writer(inherited, record.timestamp_ms) is not None:
-                stamped.append(msgspec.structs.replace(record, origin=inherited))
-                continue
             partition = record.topic, record.partition
             if partition not in readers:
-                readers[partition] = OriginReader(self._function, self._process, record.topic, floor_us=0)
+                writers = self._capture.head.writers.get(record.topic, ())
+                readers[partition] = OriginReader(self._function, self._process, record.topic, writers, floor_us=0)
             stamped.append(readers[partition].stamp(record))
+            header = dict(record.headers).get(origin.HEADER) or b""
+            if stamped[-1].origin != header and (writer := origin.parse_writer(header, record.timestamp_ms)):
+                ignored_writers.add(writer.decode(errors="replace"))
+        if ignored_writers:
+            self._result.notes.append(
+                f"the events of {', '.join(sorted(ignored_writers))} are ordered by the time of writing, because the "
+                f"capture does not list them as writers; if {self._function.name} awaits them, record it by its name, "
+                "with the --app of its worker"
+            )
         return sorted(stamped, key=lambda record: record.origin)
 
     async def _close_windows(self, spec: windows.Spec, number: int, now_ms: int) -> None:

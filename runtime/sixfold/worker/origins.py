@@ -8,7 +8,7 @@ offsets decide the order within a partition, whatever the producers' clocks say.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 import structlog
@@ -32,12 +32,15 @@ _FUNCTION_SOURCE = b"/functions/"
 class OriginReader:
     """Computes the origins of one partition's records. Pass them in the order of their offsets."""
 
-    def __init__(self, function: AnyFunction, process: Process, topic: str, floor_us: int) -> None:
+    def __init__(
+        self, function: AnyFunction, process: Process, topic: str, writers: Iterable[str], floor_us: int
+    ) -> None:
+        """`writers` are the names of the functions whose origins count on `topic`: see `Topology.get_writers`."""
         self.floor_us = floor_us
         """The latest time of an outside record so far."""
         self._function = function
         self._clock = process.clock
-        self._writers = {name.encode() for name in process.topology.get_writers(function.name, topic)}
+        self._writers = {name.encode() for name in writers}
         self._timer_hop = origin.format_timer_hop(function.name) if topic in function.feedback_topics else None
         self._accepts_history = topic != function.retry_topic
         self._warned_us = floor_us
@@ -141,7 +144,8 @@ class OriginPartition(Partition):
     def load(self, function: AnyFunction, process: Process, metadata: str, row: bytes | None) -> None:
         """Continues with the floor of the previous owner, from the offset's `metadata` and the row `FLOOR_ROW`."""
         self._committed_floor_us = offset_metadata.decode_time(offset_metadata.FLOOR_PREFIX, metadata)
-        self._origins = OriginReader(function, process, self.tp.topic, self._committed_floor_us)
+        writers = process.topology.get_writers(function.name, self.tp.topic)
+        self._origins = OriginReader(function, process, self.tp.topic, writers, self._committed_floor_us)
         self._floors: deque[tuple[int, int]] = deque()
         """Offsets of uncommitted records that raised the floor, each with the new floor."""
         self._serial: SerialOrigins | None = None

@@ -9,13 +9,20 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from tests.functions.deploy.local_system import build_request, hooks, write_files
 from tests.support import disks
 
 from sixfold.errors import UsageError
 from sixfold.testing import Harness, ManualClock
-from sixfold_events.types.deploy import AgentCommandIssued, DeployCatalogChanged, DeploymentChanged, DeploymentFinished
-from sixfold_functions.deploy import handlers, settings
+from sixfold_events.types.deploy import (
+    AgentCommandIssued,
+    DeployCatalogChanged,
+    DeploymentChanged,
+    DeploymentFinished,
+    DeploymentStopRequested,
+)
+from sixfold_functions.deploy import catalog, handlers, settings
 from sixfold_functions.deploy.owners import build_deployment_owner
 from sixfold_functions.deploy.revision import bundle
 from sixfold_functions.deploy.topics import TOPICS
@@ -120,3 +127,15 @@ def test_settings_come_from_the_environment_and_nonsense_is_rejected() -> None:
     for value in ("soon", "-1", "0", "nan"):
         with pytest.raises(UsageError, match="SIXFOLD_DEPLOY_AGENT_TIMEOUT_S is"):
             settings.read({"SIXFOLD_DEPLOY_AGENT_TIMEOUT_S": value})
+
+
+async def test_a_request_to_stop_finds_the_deployment_of_a_renamed_group(tmp_path: Path) -> None:
+    async with running_group(tmp_path / "data", "i-1") as harness:
+        await request(harness, "d1", tmp_path / "revision", application="web", group="production")
+        await harness.until_idle()
+        [group] = (await catalog.read(harness.process)).groups.values()
+        await catalog.write(harness.process, catalog.GROUPS.put(group.id, replace(group, name="renamed")))
+        stop = DeploymentStopRequested(application="web", group="production", deployment_id="d1", reason="abandoned")
+        await harness.publish(stop)
+        [(name, status, _)] = await wait_for_finished(harness)
+        assert (name, status) == ("d1", "Stopped")

@@ -19,6 +19,8 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually
 
 from sixfold.bus.base import Bus
+from sixfold.clock import SystemClock
+from sixfold.clock_guard import ClockGuard
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git.client import GitRepositories, RepositoryBusyError, SubmoduleError
 from sixfold_functions.git.settings import GitSettings
@@ -96,7 +98,7 @@ async def test_the_defaults_of_git_3_change_nothing(
     head = await git.head(directory)
     assert [event.new for _, event in await local_server.read_pushes(bus)] == [head, head, NO_COMMIT, head]
     assert list(path.glob("objects/pack/*.keep")) == []
-    await packing.repack_if_needed(path, GitSettings(packs_max=0))
+    await packing.repack_if_needed(path, GitSettings(packs_max=0), repositories.clock_guard)
     await repositories.checkout("web", head, git.home / "build")
 
 
@@ -110,6 +112,7 @@ async def test_a_large_push_is_repacked_without_losing_an_object_or_blocking_oth
         file.touch()
     for file in (*leftovers, web / "objects" / unreachable[:2] / unreachable[2:]):
         os.utime(file, (0, 0))
+    ClockGuard(data_dir, SystemClock()).confirm()
     async with local_server.serve_git(data_dir, bus, settings=GitSettings(unindexed_bytes_max=50_000)) as url:
         directory = await git.create_working_copy("work", f"{url}/git/web")
         head = await git.commit(directory, "large", random.Random(3).randbytes(100_000))
@@ -124,6 +127,19 @@ async def test_a_large_push_is_repacked_without_losing_an_object_or_blocking_oth
             await git("push", "origin", "main:topic", cwd=directory)
             await repositories.checkout("web", head, git.home / "build", shared=False)
     assert (git.home / "build" / "large").stat().st_size == 100_000
+
+
+async def test_a_step_of_the_clock_removes_no_lock_of_a_running_git(
+    git: Git, data_dir: Path, web: Path, bus: Bus
+) -> None:
+    held = [web / "packed-refs.lock", web / "packed-refs.new"]
+    for file in held:
+        file.touch()
+        os.utime(file, (0, 0))  # as after a step forward
+    async with local_server.serve_git(data_dir, bus) as url:
+        directory = await git.create_working_copy("work", f"{url}/git/web")
+        await git("push", "origin", "main", cwd=directory)
+    assert all(file.exists() for file in held)
 
 
 async def test_changed_paths_are_listed_up_to_a_limit(

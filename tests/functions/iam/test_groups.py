@@ -130,7 +130,7 @@ async def test_interrupted_rename_keeps_keys_in_their_groups_and_can_be_repeated
     directory = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
     names = {"UserName": "alice", "NewUserName": "bob", "GroupName": "g", "NewGroupName": "h"}
     request = operation.OperationRequest(
-        names, directory, build_session(directory, "user/alice", 0, tags={}), 0, bytes, str
+        names, directory, build_session(directory, "user/alice", 0, tags={}), 0, bytes, str, "call"
     )
     for update in (users.update, groups.update):
         for change in update(request).changes[:-1]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import hashlib
 import json
 import os
@@ -13,14 +14,18 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from starlette.applications import Starlette
 from tests.functions.deploy.local_system import build_request, hooks, write_files
 from tests.functions.pipeline.local_system import FUNCTIONS, World
+from tests.support.waiting import eventually
 
 from sixfold import garbage_collection
 from sixfold.bus import NewRecord
 from sixfold.catalog import load_catalog
 from sixfold.files.content_store import Owner
+from sixfold.gateway.app import create_app
 from sixfold.process import IncompleteViewError
+from sixfold.testing import ManualClock
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentStepReported, Step
 from sixfold_events.types.pipeline import PipelineDefined, PipelineSignalled
 from sixfold_events.unique_ids import to_pipeline_id
@@ -314,3 +319,25 @@ async def test_nothing_is_deleted_while_it_may_be_needed(tmp_path: Path, monkeyp
         assert list((await garbage_collection.collect(process, CAPABILITIES)).objects) == [garbage.digest]
         process.clock_guard.confirm()
         assert list((await garbage_collection.collect(process, CAPABILITIES)).objects) == [digest]
+
+
+async def test_the_gateway_collects_garbage_periodically(tmp_path: Path) -> None:
+    async with open_scenario(tmp_path, 0) as scenario:
+        clock = ManualClock()
+        process = dataclasses.replace(scenario.process, clock=clock)
+        await scenario.upload()
+        [(name, [digest])] = scenario.lfs.items()
+        await scenario.repositories.delete(name)
+        app = create_app(process, CAPABILITIES, "http://127.0.0.1:6480")
+        assert isinstance(app, Starlette)
+
+        async def is_collected() -> bool:
+            clock.advance(garbage_collection.INTERVAL_S)
+            claims = await asyncio.to_thread(process.objects.list_claims)
+            return digest not in {claim.digest for claim in claims}
+
+        assert not await is_collected()
+        async with app.router.lifespan_context(app):
+            await eventually(is_collected, "the LFS object of the deleted repository is gone")
+        await process.resources.close()
+        assert "gc" not in {task.get_name() for task in asyncio.all_tasks()}

@@ -143,7 +143,7 @@ def find_idempotent_match(request: CodeCommitRequest, entries: Iterable[E]) -> t
     Returns a pair: the item of `entries` that the earlier call created (or None), and a hash of this call. If the
     caller creates a new item, it must store the hash in the item's field `attempt`.
     """
-    token = request.parameters.get("clientRequestToken", str(uuid.uuid4()))
+    token = request.parameters.get("clientRequestToken", request.call.derive_idempotency_key())
     if not 1 <= len(token) <= 256:
         raise AwsError(
             "InvalidClientRequestTokenException",

@@ -163,7 +163,7 @@ async def pin_commits(repositories: client.GitRepositories, repository: str, *co
         f"update {ref} {oid}\n" for ref, oid in refs.items() if not repositories.read_ref(repository, ref)
     )
     if commands:
-        packing.remove_stale_ref_locks(repositories.path(repository), refs)
+        packing.remove_stale_ref_locks(repositories.path(repository), refs, repositories.clock_guard)
         options = ("-c", "core.logAllRefUpdates=false")
         await repositories.run(repository, *options, "update-ref", "--stdin", stdin=commands.encode())
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import clock as clocks
+from sixfold.clock_guard import ClockGuard
 from sixfold_functions.git.settings import GitSettings
 from sixfold_functions.git.storage import command, directory_lock
 from sixfold_functions.git.storage.command import git_bytes
@@ -39,7 +39,7 @@ _LEFTOVERS = ("tmp_objdir-*", "incoming-*", "pack/*.keep", "pack/tmp_*", "pack/.
 log = structlog.get_logger()
 
 
-async def repack_if_needed(repository: Path, settings: GitSettings) -> None:
+async def repack_if_needed(repository: Path, settings: GitSettings, guard: ClockGuard) -> None:
     """Repacks after many pushes or a large one. Raises GitCommandError."""
     if not await asyncio.to_thread(_needs_repack, repository, settings):
         return
@@ -49,8 +49,7 @@ async def repack_if_needed(repository: Path, settings: GitSettings) -> None:
     ) as is_locked:
         if not is_locked or not await asyncio.to_thread(_needs_repack, repository, settings):
             return
-        before_s = clocks.SystemClock().now() - 2 * settings.call_timeout_s
-        await asyncio.to_thread(_remove_leftovers, repository, before_s)
+        await asyncio.to_thread(_remove_leftovers, repository, 2 * settings.call_timeout_s, guard)
         environment = command.build_serving_environment(repository, settings)
         for step in _STEPS:
             # Relative paths stay in this repository if it is renamed meanwhile.
@@ -80,23 +79,22 @@ def _list_directory(directory: Path) -> set[str]:
         return set()
 
 
-def _remove_leftovers(repository: Path, before_s: float) -> None:
+def _remove_leftovers(repository: Path, age_s: float, guard: ClockGuard) -> None:
     for pattern in _LEFTOVERS:
         for path in (repository / "objects").glob(pattern):
-            _remove_if_older(path, before_s)
+            _remove_if_older(path, age_s, guard)
 
 
-def remove_stale_ref_locks(repository: Path, refs: Iterable[str]) -> None:
+def remove_stale_ref_locks(repository: Path, refs: Iterable[str], guard: ClockGuard) -> None:
     """Removes stale lock files, which would otherwise block every later update of `refs`."""
-    now_s = clocks.SystemClock().now()
     for name in ("HEAD", "packed-refs", *filter(is_ref_name, refs)):
-        _remove_if_older(repository / f"{name}.lock", now_s - REF_LOCK_AGE_S_MAX)
-    _remove_if_older(repository / "packed-refs.new", now_s - _NEW_REFS_AGE_S_MAX)
+        _remove_if_older(repository / f"{name}.lock", REF_LOCK_AGE_S_MAX, guard)
+    _remove_if_older(repository / "packed-refs.new", _NEW_REFS_AGE_S_MAX, guard)
 
 
-def _remove_if_older(path: Path, before_s: float) -> None:
+def _remove_if_older(path: Path, age_s: float, guard: ClockGuard) -> None:
     with contextlib.suppress(OSError):
-        if path.lstat().st_mtime < before_s:
+        if path.lstat().st_mtime * 1000 <= guard.compute_cutoff_ms(int(age_s * 1000)):
             if path.is_dir():
                 shutil.rmtree(path)
             else:

@@ -23,7 +23,9 @@ from dulwich.objects import Blob, Commit, ObjectID, Tag, Tree
 from dulwich.refs import DiskRefsContainer, Ref, check_ref_format
 from dulwich.repo import Repo
 
+from sixfold import clock as clocks
 from sixfold import errors, platform
+from sixfold.clock_guard import ClockGuard
 from sixfold.files import content_store, private_files, system_file
 from sixfold.files.state_file import DamagedFileError, StateFile
 from sixfold.tls import settings as tls_settings
@@ -80,6 +82,8 @@ class GitRepositories:
     def __init__(self, data_dir: Path, settings: GitSettings | None = None) -> None:
         self.directory = data_dir.absolute() / "git"
         self.settings = settings or GitSettings()
+        self.clock_guard = ClockGuard(data_dir, clocks.SystemClock(), is_read_only=True)
+        """Tells the age of files. It has the system's clock, which dates them."""
         self.lfs = LfsStore(
             content_store.DirectoryObjects(data_dir / content_store.DIRECTORY), lambda path: self.get_id(path.stem)
         )

@@ -118,7 +118,7 @@ class Mirror:
                 await self._set_refs(dict.fromkeys(deleted_refs, reflog.NO_COMMIT), actor, options)
             await self._set_refs(changed_refs, actor, options)
             await event_publisher.publish(name, [*selected_refs, *deleted_refs])
-        await packing.repack_if_needed(path, repositories.settings)
+        await packing.repack_if_needed(path, repositories.settings, repositories.clock_guard)
 
     async def fetch(self, refs: Collection[str], commits: Collection[str]) -> dict[str, str]:
         """Fetches `commits`, and the commits to which `refs` point in the remote repository. Changes no local ref.
@@ -180,7 +180,7 @@ class Mirror:
         environment = command.build_serving_environment(
             path, self._repositories.settings, pusher=actor, options=options
         )
-        packing.remove_stale_ref_locks(path, values)
+        packing.remove_stale_ref_locks(path, values, self._repositories.clock_guard)
         lines = "".join(f"update {ref}\0{value}\0\0" for ref, value in values.items()).encode(errors="surrogateescape")
         await git_bytes(
             f"--git-dir={path}", "update-ref", "--no-deref", "-z", "--stdin", extra=environment, stdin=lines

@@ -363,7 +363,7 @@ class GitService:
         pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
             await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)
-        packing.remove_stale_ref_locks(path, refs)
+        packing.remove_stale_ref_locks(path, refs, self.repositories.clock_guard)
         environment = command.build_serving_environment(
             path,
             self.settings,

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events import Event
 from sixfold_events.types.iam import InstanceProfileChanged, IssuerRegistered, RoleDefined, UserChanged
+from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.aws import paging
 from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.iam.authorization import Caller
@@ -49,6 +50,10 @@ class OperationRequest(NamedTuple):
     entropy: sessions.Entropy
     secret_of: Callable[[str], str]
     """Returns the secret key for an access key id."""
+    idempotency_key: str
+    """The same in all attempts of one call. Store it with anything that a retry would create again."""
+    kms_keys: Sequence[KeyChanged] = ()
+    """The KMS keys that have their own policy, if the operation sets `needs_kms_keys`."""
 
     @property
     def session(self) -> sessions.Session:
@@ -78,6 +83,7 @@ class Operation(NamedTuple):
     """Returns additional condition keys."""
     extra_resources: Callable[[OperationRequest], Sequence[str]] = lambda _: ()
     """Returns further ARNs for which the caller needs permission."""
+    needs_kms_keys: bool = False
 
 
 def not_found_error(entity: str) -> AwsError:

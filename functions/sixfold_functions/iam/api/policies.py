@@ -257,13 +257,20 @@ def delete(request: OperationRequest) -> OperationResult:
 def create_version(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicyVersion."""
     event, text = _find_local(request).event, request.parameters["PolicyDocument"]
+    keys = {version: key for version, key in event.idempotency_keys.items() if version in event.versions}
+    if created := next((version for version, key in keys.items() if key == request.idempotency_key), None):
+        return OperationResult({"PolicyVersion": _format_version(event, created, text=False)})
     if len(event.versions) >= VERSIONS_MAX:
         raise AwsError("LimitExceeded", f"A managed policy can have up to {VERSIONS_MAX} versions. Delete one first.")
     operation.check_quota(compute_policy_size(text), SIZE_MAX, "PolicySize")
     number = event.version_count + 1
     version = f"v{number}"
     changed = replace(
-        event, versions={**event.versions, version: text}, updated_at_ms=request.now_ms, version_count=number
+        event,
+        versions={**event.versions, version: text},
+        updated_at_ms=request.now_ms,
+        version_count=number,
+        idempotency_keys={**keys, version: request.idempotency_key},
     )
     operation.validate_policy(directory.parse_managed_policy, replace(changed, document=text))
     _check_version(text)

@@ -86,6 +86,7 @@ class IamService:
                     f"Only the home zone changes users, roles and policies; call {zones.get_home_url()}",
                 )
             keys = await get_session_keys(self._process)
+            kms_keys = await renames.read_kms_keys(self._process) if operation.needs_kms_keys else ()
 
             def decide(directory: Directory) -> OperationResult:
                 request = OperationRequest(
@@ -95,6 +96,8 @@ class IamService:
                     clocks.now_ms(self._process.clock),
                     self._entropy,
                     lambda key_id: sessions.derive_secret(keys, key_id),
+                    call.derive_idempotency_key(),
+                    kms_keys,
                 )
                 audit_fields["resource"] = operation.resource(request)
                 self._authorize(call, request, operation)

@@ -95,7 +95,7 @@ def update(request: OperationRequest) -> OperationResult:
     new = replace(old, entry=f"user/{name}", name=name, path=request.get("NewPath", old.path))
     operation.validate_policy(directory.parse_user, new)
     renamed = User(new, ())
-    rename = renames.Rename({format_user_arn(old.name, old.path): renamed.arn}, renamed)
+    rename = renames.Rename({format_user_arn(old.name, old.path): renamed.arn}, renamed, request.kms_keys)
     renames.check_rename(request.directory, request.session, rename, "AccessDenied")
     if name == old.name:
         return OperationResult(changes=[new])
@@ -168,12 +168,23 @@ def format_user(user: User, *, tags: bool = True) -> dict[str, Any]:
 def create_key(request: OperationRequest) -> OperationResult:
     """Handles CreateAccessKey. Only this response contains the secret key."""
     user = operation.get_user(request)
-    operation.check_quota(len(request.directory.get_access_keys(user.name)) + 1, KEYS_MAX, "AccessKeysPerUser")
+    keys = request.directory.get_access_keys(user.name)
+    if created := next((key for key in keys if key.idempotency_key == request.idempotency_key), None):
+        return OperationResult(_format_new_key(request, created))
+    operation.check_quota(len(keys) + 1, KEYS_MAX, "AccessKeysPerUser")
     key_id = sessions.generate_access_key_id(request.entropy, sessions.USER_KEY_PREFIX)
     event = AccessKeyChanged(
-        entry=f"access-key/{key_id}", access_key_id=key_id, user=user.name, created_at_ms=request.now_ms
+        entry=f"access-key/{key_id}",
+        access_key_id=key_id,
+        user=user.name,
+        created_at_ms=request.now_ms,
+        idempotency_key=request.idempotency_key,
     )
-    return OperationResult({"AccessKey": {**_format_key(event), "SecretAccessKey": request.secret_of(key_id)}}, [event])
+    return OperationResult(_format_new_key(request, event), [event])
+
+
+def _format_new_key(request: OperationRequest, key: AccessKeyChanged) -> dict[str, Any]:
+    return {"AccessKey": {**_format_key(key), "SecretAccessKey": request.secret_of(key.access_key_id)}}
 
 
 def list_keys(request: OperationRequest) -> OperationResult:
@@ -247,7 +258,12 @@ OPERATIONS = {
     "GetUser": Operation(get, resource, context=build_condition_keys),
     "ListUsers": Operation(list_, lambda _: format_user_arn("")),
     "UpdateUser": Operation(
-        update, resource, changes=True, context=build_condition_keys, extra_resources=list_renamed_arns
+        update,
+        resource,
+        changes=True,
+        context=build_condition_keys,
+        extra_resources=list_renamed_arns,
+        needs_kms_keys=True,
     ),
     "DeleteUser": Operation(delete, resource, changes=True, context=build_condition_keys),
     "TagUser": Operation(tag, resource, changes=True, context=build_condition_keys),

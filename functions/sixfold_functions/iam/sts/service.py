@@ -45,6 +45,7 @@ class TokenReplayCache:
 
     def __init__(self, process: Process) -> None:
         self._clock = process.clock
+        self._clock_guard = process.clock_guard
         self._publisher = Publisher(process.require_bus(), source="/identity/once", clock=process.clock)
         self._follower = process.create_topic_view(TokenUsed.__event__.topic, self._apply)
         self._first_uses: dict[str, TokenUsed] = {}
@@ -70,10 +71,10 @@ class TokenReplayCache:
 
     def _apply(self, event: Event) -> None:
         assert isinstance(event, TokenUsed)
-        self._first_uses.setdefault(event.token, event)
-        old_ms = event.used_at_ms - TOKEN_RETENTION_MS
-        while (oldest := next(iter(self._first_uses.values()))).used_at_ms < old_ms:
+        old_ms = min(event.used_at_ms - TOKEN_RETENTION_MS, self._clock_guard.compute_cutoff_ms(TOKEN_RETENTION_MS))
+        while (oldest := next(iter(self._first_uses.values()), None)) and oldest.used_at_ms < old_ms:
             del self._first_uses[oldest.token]
+        self._first_uses.setdefault(event.token, event)
 
     async def close(self) -> None:
         """Stops reading the topic that lists the used tokens."""

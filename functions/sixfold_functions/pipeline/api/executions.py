@@ -71,7 +71,8 @@ async def _start(request: CodePipelineRequest) -> Result:
         execution = str(uuid.uuid4())
     else:
         _check_revisions(await request.require_pipeline(name), revisions)
-        execution = _derive_execution_id(request, name, parameters.get("clientRequestToken") or str(uuid.uuid4()))
+        token = parameters.get("clientRequestToken") or request.call.derive_idempotency_key()
+        execution = _derive_execution_id(request, name, token)
     request.audit_details["pipelineExecutionId"] = execution
     await request.send(await _build_trigger(request, name, execution, revisions))
     return {"pipelineExecutionId": execution}
@@ -177,7 +178,7 @@ async def _retry(request: CodePipelineRequest) -> Result:
 
 
 async def _roll_back(request: CodePipelineRequest) -> Result:
-    execution = request.audit_details["pipelineExecutionId"] = str(uuid.uuid4())
+    execution = request.audit_details["pipelineExecutionId"] = model.derive_id(request.call.derive_idempotency_key())
     await _send_signal(request, "rollback", request.parameters["targetPipelineExecutionId"], execution)
     return {"pipelineExecutionId": execution}
 

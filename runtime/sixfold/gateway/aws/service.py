@@ -155,6 +155,7 @@ class Call(NamedTuple):
         invocation id, each attempt has its own key.
         """
         caller = self.principal and (self.principal.kind, self.principal.name)
+        # A retry has the same body, so its members have the same order. JSON cannot encode bytes and dates.
         parts = (self.invocation_id or self.request_id, caller, self.region, self.operation, self.parameters)
         return hashlib.sha256(ascii(parts).encode()).hexdigest()
 

@@ -106,7 +106,8 @@ class TimeCoordinator:
         state = partition.state
         sequencer = state.progress if isinstance(state.progress, Sequencer) else Sequencer(state, self._count_straggler)
         checkpoint = sequencer.load(row).get(partition.tp.topic, NO_CHECKPOINT)
-        origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
+        writers = self._process.topology.get_writers(self._function.name, partition.tp.topic)
+        origins = OriginReader(self._function, self._process, partition.tp.topic, writers, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint)
         sequencer.partitions[partition.tp.topic] = partition
         sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition
