@@ -132,14 +132,14 @@ async def test_a_large_push_is_repacked_without_losing_an_object_or_blocking_oth
 async def test_a_step_of_the_clock_removes_no_lock_of_a_running_git(
     git: Git, data_dir: Path, web: Path, bus: Bus
 ) -> None:
-    held = [web / "packed-refs.lock", web / "packed-refs.new"]
-    for file in held:
+    lock_files = [web / "packed-refs.lock", web / "packed-refs.new"]
+    for file in lock_files:
         file.touch()
         os.utime(file, (0, 0))  # as after a step forward
     async with local_server.serve_git(data_dir, bus) as url:
         directory = await git.create_working_copy("work", f"{url}/git/web")
         await git("push", "origin", "main", cwd=directory)
-    assert all(file.exists() for file in held)
+    assert all(file.exists() for file in lock_files)
 
 
 async def test_changed_paths_are_listed_up_to_a_limit(
