@@ -19,7 +19,7 @@ def rows(page: Path) -> list[str]:
 
 def assert_named_tests_exist(text: str, page: Path) -> None:
     """It links a file of tests, and each test that it names is defined in a file that it links."""
-    files = [(page.parent / link).read_text() for link in LINK.findall(text)]
+    files = [(page.parent / link.partition("#")[0]).read_text() for link in LINK.findall(text)]
     names = TEST.findall(text)
     assert files, text
     assert names, text

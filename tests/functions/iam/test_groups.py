@@ -11,6 +11,7 @@ from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
 from sixfold_functions.iam.api import groups, operation, users
+from sixfold_functions.iam.authorization import Caller
 from sixfold_functions.iam.directory import Directory, read_directory
 from sixfold_functions.iam.explain import build_session
 
@@ -129,9 +130,8 @@ async def test_interrupted_rename_keeps_keys_in_their_groups_and_can_be_repeated
     stored = await read_directory(system.process)
     directory = Directory(users=dict(stored.users), groups=dict(stored.groups), keys=dict(stored.keys))
     names = {"UserName": "alice", "NewUserName": "bob", "GroupName": "g", "NewGroupName": "h"}
-    request = operation.OperationRequest(
-        names, directory, build_session(directory, "user/alice", 0, tags={}), 0, bytes, str, "call"
-    )
+    caller = Caller(session=build_session(directory, "user/alice", 0, tags={}), source_ip="", is_tls=False, region="")
+    request = operation.OperationRequest(names, directory, caller, 0, bytes, str, "call")
     for update in (users.update, groups.update):
         for change in update(request).changes[:-1]:
             directory.apply(change)
