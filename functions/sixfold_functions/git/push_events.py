@@ -130,7 +130,7 @@ class PushEventPublisher:
         published = stored or PublishedState()
         now_ms = clocks.now_ms(self._clock)
         if refs is None or is_damaged:
-            refs = self._repositories.list_refs(name).keys() | published.refs.keys()
+            refs = {*self._repositories.list_ref_names(name), *published.refs}
         refs = {*refs, *published.deletions}  # a failed attempt may have deleted refs without publishing that
         names = sorted(ref for ref in refs if is_ref_name(ref) and not ref.startswith(reflog.SERVER_REFS))
         all_updates: list[reflog.RefUpdate] = []

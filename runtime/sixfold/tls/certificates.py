@@ -115,6 +115,11 @@ class ServerCertificates:
         certificate = loaded.chain[0]
         if problem := _describe_invalid_period(certificate, self._now()):
             raise CertificateError(f"{self._settings.certificate_file}: {problem}; put a valid certificate there")
+        if len(loaded.chain) == 1 < len(self._loaded.chain) and certificate.issuer != certificate.subject:
+            raise CertificateError(
+                f"{self._settings.certificate_file}: expected a chain of certificates as before, found only the "
+                "gateway's own; add those of its issuers, or restart the gateway if its clients need none"
+            )
         self._write_trust_files(loaded)
         self._loaded = loaded
         expires_at = certificate.not_valid_after_utc.isoformat()

@@ -26,7 +26,7 @@ NAMES = "SIXFOLD_GATEWAY_NAMES"
 in DNS. A generated certificate is valid for them."""
 
 CA_SECRET = StateFile(
-    "credentials/tls_ca.json",
+    "credentials/tls_ca.secret",
     str,
     on_damage="refuse",
     fix="restore it from a backup, or delete it and give all clients the new output of `sixfold tls ca`",

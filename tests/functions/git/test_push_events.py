@@ -17,6 +17,7 @@ from tests.support.waiting import eventually
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
 from sixfold.clock import SystemClock
+from sixfold.files.state_file import DamagedFileError
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.maintenance import RepositoryMaintenance
@@ -119,6 +120,8 @@ async def test_damaged_files_delete_no_branch_and_stop_no_other_one(
     (web / "refs" / "heads" / "emptied").write_bytes(b"")
     (web / "refs" / "heads" / "lost").unlink()
     assert await event_publisher.sweep() == 0
+    with pytest.raises(DamagedFileError, match="refs/heads/emptied"):
+        repositories.list_refs("web")
     (web / "sixfold" / "published.json").write_bytes(b"damaged")
     assert (await event_publisher.sweep(), await event_publisher.sweep()) == (1, 0)
     events = await wait_for_events(bus, 5)

@@ -35,7 +35,8 @@ from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold import errors, zones
-from sixfold.cli import doctor
+from sixfold.catalog import Catalog
+from sixfold.cli import deep_checks, doctor
 from sixfold.files import system_file
 from sixfold.gateway import guard, http_protocol
 from sixfold.tls import authority, certificates, settings, trust
@@ -164,6 +165,23 @@ def iter_damaged(content: bytes, rng: random.Random) -> Iterator[bytes]:
     yield from (content[:size] for size in range(0, len(content), 29))
     for position in rng.sample(range(len(content)), 30):
         yield content[:position] + bytes([content[position] ^ 1 << rng.randrange(8)]) + content[position + 1 :]
+
+
+def test_a_certificate_without_its_chain_does_not_replace_one_with_it(tmp_path: Path) -> None:
+    """As when a renewal copies certbot's cert.pem instead of fullchain.pem."""
+    files = OperatorFiles(tmp_path)
+    previous = files.write("build.example", with_ca=True)
+    server = open_certificates(tmp_path, files.options, SetClock())
+    files.write("build.example")
+    with structlog.testing.capture_logs() as logs:
+        server.refresh()
+    assert "only the gateway's own" in logs[0]["error"]
+    assert shake_hands(server.get_context("192.0.2.7"), "build.example") == previous
+
+
+def test_the_secret_of_the_ca_is_not_taken_for_another_state_file(tmp_path: Path) -> None:
+    authority.open_authority(tmp_path)
+    assert not list(deep_checks.check_state_files(tmp_path, Catalog(())))
 
 
 @pytest.mark.slow

@@ -312,8 +312,7 @@ async def delete(
     Example:  sixfold git delete web --force
     """
     await _call_api(process, "GetRepository", repositoryName=name)  # DeleteRepository ignores a misspelled name
-    refs = GitRepositories(process.data_dir).list_refs(name)
-    if refs and not force:
+    if GitRepositories(process.data_dir).list_ref_names(name) and not force:
         raise errors.UsageError(
             f"repository '{name}' has commits; add --force to delete them, or keep them: sixfold git archive {name}"
         )

@@ -290,10 +290,13 @@ class GitRepositories:
         return await git_bytes(*args, extra=environment, stdin=stdin, bytes_max=bytes_max)
 
     def list_refs(self, name: str) -> dict[str, str]:
-        """Returns all refs except HEAD, with the ids that they point to."""
-        with Repo(str(self.path(name))) as repo:
-            refs = repo.get_refs().items()
-            return {ref.decode(errors="surrogateescape"): oid.decode() for ref, oid in refs if ref != b"HEAD"}
+        """Returns all refs except HEAD, with the ids that they point to. Raises DamagedFileError."""
+        return read_refs(self.path(name), self.list_ref_names(name))
+
+    def list_ref_names(self, name: str) -> list[str]:
+        """Returns the names of all refs except HEAD, also of damaged ones."""
+        refs = DiskRefsContainer(os.fsencode(self.path(name))).allkeys()
+        return sorted(ref.decode(errors="surrogateescape") for ref in refs if ref != b"HEAD")
 
     def resolve(self, name: str, revision: str) -> str:
         """Returns the commit id of a branch, tag, full ref, `HEAD` or commit id. Raises RevisionNotFoundError."""
