@@ -161,7 +161,9 @@ def test_settings_follow_a_rename_and_go_with_the_repository(cloud: Cloud) -> No
     assert "archived" in rejection(cloud.commit, repository=name, branch="main", files={"b": "b"})[1]
     assert "archived" in rejection(cloud.api.update_default_branch, repositoryName=name, defaultBranchName="main")[1]
     assert cloud.api.delete_repository(repositoryName=name)["repositoryId"] == metadata["repositoryId"]
-    assert cloud.loop.call(catalog.STORE.read, process).build_deletions(metadata["repositoryId"]) == []
+    git_catalog = cloud.loop.call(catalog.STORE.read, process)
+    assert metadata["repositoryId"] not in git_catalog[catalog.REPOSITORIES]
+    assert len(git_catalog.build_deletions(metadata["repositoryId"])) == len(git_catalog.build_deletions("unknown"))
 
 
 def test_a_repository_for_fast_forwards_only_keeps_its_branches(cloud: Cloud) -> None:

@@ -108,7 +108,7 @@ def test_changing_an_alias_needs_permission_on_the_alias(barred: str, rejected: 
     """By an alias others choose their key: a policy on its ARN protects it, whatever the keys permit."""
     kms = Kms()
     principal = dataclasses.replace(
-        caller("r"), permits=lambda _, resource, context: DENIED if barred in resource else ALLOWED
+        caller("r"), authorize=lambda _, resource, context: DENIED if barred in resource else ALLOWED
     )
     key, other = kms.key(), kms.key()
     for operation, target in (

@@ -125,7 +125,7 @@ def test_replication_needs_permission_in_both_regions(north: Kms) -> None:
     allowed = caller("r")
     for denied in ("kms:ReplicateKey", "kms:CreateKey"):
         principal = dataclasses.replace(
-            allowed, permits=lambda action, *_, no=denied: SILENT if action == no else ALLOWED
+            allowed, authorize=lambda action, *_, no=denied: SILENT if action == no else ALLOWED
         )
         assert north.rejected("ReplicateKey", principal, KeyId=key, ReplicaRegion=WEST) == "AccessDeniedException", (
             denied

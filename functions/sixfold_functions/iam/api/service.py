@@ -64,7 +64,7 @@ class IamService:
 
     def service(self) -> Service:
         """Returns the API's operations, for registration at the gateway."""
-        declarations = permissions.declare("iam", OPERATIONS, "arn:aws:iam::*", permissions.NO_RESOURCE)
+        declarations = permissions.declare("iam", OPERATIONS, "*")  # a caller can pass any text as an ARN
         return Service("iam", dict.fromkeys(OPERATIONS, self.handle), declarations)
 
     async def handle(self, call: Call) -> Mapping[str, Any]:

@@ -78,11 +78,13 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     source = Artifact(format="git", repository="web", revision=machine.commit)
     process = machine.harness.process
     zipped, source_zip = (
-        await artifacts.as_archive(process, app, "zip"),
-        await artifacts.as_archive(process, source, "zip"),
+        await artifacts.as_archive(process, app, "zip", app.execution),
+        await artifacts.as_archive(process, source, "zip", app.execution),
     )
-    assert (await artifacts.as_archive(process, zipped, "tar.gz")).digest == app.digest
-    assert await machine.list_members(await artifacts.as_archive(process, source, "tar.gz")) == ["README.md"]
+    assert (await artifacts.as_archive(process, zipped, "tar.gz", app.execution)).digest == app.digest
+    assert await machine.list_members(await artifacts.as_archive(process, source, "tar.gz", app.execution)) == [
+        "README.md"
+    ]
     _, stdout = await machine.build(
         'test -x a; ls . "$CODEBUILD_SRC_DIR_all_files"; git -C "$CODEBUILD_SRC_DIR_source" rev-parse HEAD',
         inputs={"source": source, "app": zipped, "all-files": source_zip},
