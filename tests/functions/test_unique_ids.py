@@ -723,6 +723,26 @@ def test_a_rename_does_not_end_a_deny(cloud: Cloud, operation: str, index: int) 
     kind.rename(cloud, old, new)
 
 
+@pytest.mark.parametrize(
+    "part",
+    [
+        {"NotResource": "arn:aws:codecommit:*:*:${aws:username}*"},
+        {"Resource": "arn:aws:codecommit:*:*:${aws:username}-${aws:RequestTag/stage}"},
+        {"Resource": "*", "Condition": {"StringNotEquals": {"aws:ResourceTag/owner": "${aws:username}"}}},
+    ],
+)
+def test_a_rename_does_not_change_a_variable_of_a_deny(cloud: Cloud, part: Json) -> None:
+    old, new = create_user(cloud, unique("old")), unique("new")
+    text = policy({"Effect": "Deny", "Action": "codecommit:GitPull", **part})
+    own_user = policy({"Effect": "Deny", "Action": "iam:*", "NotResource": f"{IAM}:user/${{aws:username}}"})
+    cloud.iam.put_user_policy(UserName=old, PolicyName="deny", PolicyDocument=text)
+    cloud.iam.put_user_policy(UserName=old, PolicyName="own", PolicyDocument=own_user)
+    with pytest.raises(ClientError, match=r"would end a Deny.*add a copy"):
+        cloud.iam.update_user(UserName=old, NewUserName=new)
+    cloud.iam.put_user_policy(UserName=old, PolicyName="copy", PolicyDocument=text.replace("${aws:username}", old))
+    cloud.iam.update_user(UserName=old, NewUserName=new)
+
+
 @pytest.mark.parametrize("index", [-2, -1], ids=["username", "PrincipalArn"])
 @pytest.mark.parametrize("principal", ["*", f"{IAM}:root", f"{IAM}:user/{{}}"])
 def test_a_rename_does_not_end_a_deny_in_a_key_policy(cloud: Cloud, principal: str, index: int) -> None:

@@ -68,7 +68,7 @@ async def require(call: iam.ApiCall, action: str, repository: str, ref: str = ""
     checked_ref = await _find_pushable_ref(call, repository) if action == PUSH and not ref else ref
     context = await _build_context(call, repository, checked_ref)
     try:
-        await call.authorize(arn(repository), action=action, context=context)
+        await call.authorize(arn(repository), action=action, context=context, details={"refs": ref} if ref else None)
     except AwsError as error:
         principal = call.call.principal
         assert principal is not None, "ApiCall rejects a call without a caller"
@@ -175,7 +175,6 @@ class GitPasswords:
             for path in (path_match[1] + suffix for suffix in _SIGNED_SUFFIXES):
                 expected = credential_helper.create_password(secret, host=host, path=path, at_s=signed_s, region=region)
                 if hmac.compare_digest(expected, password):
-                    scope["aws_region"] = region  # for the condition key aws:RequestedRegion
                     return principal
         return None
 

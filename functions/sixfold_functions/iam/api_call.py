@@ -33,6 +33,7 @@ from sixfold_functions.iam.authorization import Caller, format_session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
+from sixfold_functions.policy.arns import REGIONAL_SERVICES
 from sixfold_functions.policy.document import Verdict
 
 if TYPE_CHECKING:
@@ -52,7 +53,9 @@ _EMPTY_DIRECTORY = Directory()
 def get_caller(call: Call, now_s: int) -> Caller:
     """Returns who made an API call, and from where. Raises AwsError."""
     session = _get_session(call.principal, now_s)
-    return Caller(session=session, source_ip=call.source_ip, is_tls=call.is_tls, region=call.region)
+    # A service without regions has the same resources in each, so the client's choice must not influence a policy.
+    region = call.region if call.service in REGIONAL_SERVICES else ""
+    return Caller(session=session, source_ip=call.source_ip, is_tls=call.is_tls, region=region)
 
 
 def _get_session(principal: Principal | None, now_s: int) -> sessions.Session:
@@ -283,11 +286,13 @@ class ApiCall:
         tags: Tags = (),
         context: Mapping[str, tuple[str, ...]] | None = None,
         shown_as: str = "",
+        details: Mapping[str, str] | None = None,
     ) -> None:
         """Raises AwsError unless the caller may perform `action` on `resource`, which has `tags`. Audits a denial.
 
         The default action is the operation that was called. If the resource was found by an id, pass a description as
         `shown_as`. The error then shows neither the resource nor the reason, so it is the same for an unknown id.
+        `details` has further values for the record of a denial.
         """
         action = action or f"{self.call.service}:{self.call.operation}"
         verdict = await self.decide(resource, action=action, tags=tags, context=context)
@@ -298,7 +303,7 @@ class ApiCall:
             "AccessDeniedException",
             f"User: {format_session_arn(self.session)} is not authorized to perform: {action} on resource: {subject}",
         )
-        await self.record(rejection, resource=resource)
+        await self.record(rejection, details, resource)
         raise rejection
 
     async def is_allowed(

@@ -51,7 +51,7 @@ class Caller:
     is_tls: bool
     """Whether the connection is encrypted, by TLS or SSH."""
     region: str
-    """The region that the client asked for; empty if it named none."""
+    """The region of the call; empty for a service without regions, whatever the client asked for."""
 
     @classmethod
     def without_connection(cls, session: sessions.Session, region: str = "") -> Caller:

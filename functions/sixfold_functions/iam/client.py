@@ -47,7 +47,8 @@ from sixfold_functions.iam.directory import (
     read_directory,
 )
 from sixfold_functions.iam.explain import Explanation, build_session, explain
-from sixfold_functions.iam.renames import Rename, bind_pipeline_name, check_rename, list_trusted_names
+from sixfold_functions.iam.policy_check import check_policy, find_action_problem, find_resource_problem, iter_policies
+from sixfold_functions.iam.renames import Rename, bind_pipeline_name, check_rename, list_trusted_names, read_kms_keys
 from sixfold_functions.iam.sts import assume_role as assuming
 from sixfold_functions.iam.sts.sessions import (
     FEDERATED,
@@ -92,6 +93,7 @@ __all__ = [
     "bind_pipeline_name",
     "build_principal_context",
     "build_session",
+    "check_policy",
     "check_rename",
     "check_time",
     "create_pipeline_session",
@@ -99,7 +101,9 @@ __all__ = [
     "disassociate_profile",
     "explain",
     "fetch_operator_credentials",
+    "find_action_problem",
     "find_active_ssh_key_id",
+    "find_resource_problem",
     "find_ssh_key_session",
     "format_pipeline_arn",
     "format_role_arn",
@@ -112,6 +116,7 @@ __all__ = [
     "has_ssh_keys",
     "instance_profiles",
     "issue_for_pipeline",
+    "iter_policies",
     "list_arns",
     "list_condition_values",
     "list_trusted_names",
@@ -120,6 +125,7 @@ __all__ = [
     "open_directory",
     "open_token",
     "read_directory",
+    "read_kms_keys",
     "register_issuer",
     "simulate",
     "trusts_service",

@@ -78,7 +78,13 @@ def build_session(
 
 
 def explain(
-    directory: Directory, caller: authorization.Caller, action: str, resource: str, context: Context, now_s: float
+    directory: Directory,
+    caller: authorization.Caller,
+    action: str,
+    resource: str,
+    context: Context,
+    now_s: float,
+    is_unknown: policy_explain.KeyTest = lambda _: False,
 ) -> Explanation:
     """Explains why `caller` may or may not do `action` on `resource`.
 
@@ -99,14 +105,14 @@ def explain(
     ]
     if boundary is not None:
         restricting.append((f"permissions boundary {boundary.label}", boundary.policy))
-    findings = policy_explain.evaluate_statements([*granting, *restricting], request)
+    findings = policy_explain.evaluate_statements([*granting, *restricting], request, is_unknown)
     missing = tuple(policy_explain.find_missing_keys([*granting, *restricting], request))
     verdict = authorization.simulate(caller, action, resource, context, directory=directory, now_s=now_s)
     if action != trust_policy.ASSUME:
         return Explanation(
             verdict.allowed, _format_reason(verdict.allowed, findings, bool(restricting)), tuple(findings), missing
         )
-    return _explain_assume_role(directory, caller, resource, context, now_s, findings, missing)
+    return _explain_assume_role(directory, caller, resource, context, now_s, findings, missing, is_unknown)
 
 
 def _explain_assume_role(
@@ -117,6 +123,7 @@ def _explain_assume_role(
     now_s: float,
     findings: list[Finding],
     missing: tuple[str, ...],
+    is_unknown: policy_explain.KeyTest,
 ) -> Explanation:
     overrides = {name: tuple(values) for name, values in context.items()}
     caller = assume_role.build_session_caller(directory, simulated, now_s)
@@ -132,7 +139,7 @@ def _explain_assume_role(
         return Explanation(False, "there is no such role", tuple(findings), missing)
     account = Principal("AWS", ROOT_ARN)
     request = Request(trust_policy.ASSUME, resource, caller.context, (*caller.principals, account))
-    findings = [*findings, *policy_explain.evaluate_statements([("trust policy", role.trust)], request)]
+    findings = [*findings, *policy_explain.evaluate_statements([("trust policy", role.trust)], request, is_unknown)]
     allowed = assume_role.is_permitted(role, caller, trust_policy.ASSUME, overrides)
     return Explanation(
         allowed, _format_reason(allowed, findings, bool(simulated.session.policies)), tuple(findings), missing

@@ -27,6 +27,8 @@ from sixfold_functions.iam.sts import sessions
 from sixfold_functions.policy import condition_keys, denies, document, trust_policy
 from sixfold_functions.policy.conditions import Context
 
+_VARIABLE_HINT = ". If the Deny has a variable such as ${aws:username}, add a copy with the old value in its place"
+
 
 class Rename(NamedTuple):
     """What a rename changes for policies."""
@@ -89,22 +91,26 @@ def check_rename(
         for old_arn, new_arn in rename.arns.items():
             if denies.is_ended(holder.statements, old_arn, new_arn, holder.context, holder.renamed_keys):
                 owner = holder.label if session.kind == sessions.ROOT else "a user, group, role or key"
+                has_variables = bool(holder.renamed_keys) and any(line.variables for line in holder.statements)
                 raise AwsError(
                     code,
                     f"The rename would end a Deny in a policy of {owner}: it applies to {old_arn}, but not to "
-                    f"{new_arn}. Add the new name to that Deny, and try again",
+                    f"{new_arn}. Add the new name to that Deny, and try again{_VARIABLE_HINT if has_variables else ''}",
                 )
 
 
 def _iter_holders(directory: Directory, session: sessions.Session, rename: Rename) -> Iterator[_Holder]:
     old_keys: Context = {}
     new_keys: Context = {}
+    user_before: User | None = None
     for user in directory.users.values():
         is_renamed = rename.user is not None and rename.user.unique_id == user.unique_id
         if rename.user is not None and is_renamed:
             old_keys, new_keys = _describe(user), _describe(rename.user)
+            user_before = user
             for key in rename.kms_keys:
-                yield _Holder(f"key {key.key_id}", _list_key_statements(key, user), old_keys, new_keys)
+                statements = _select_statements(document.parse_key_policy(key.policy), key.principal_ids, user)
+                yield _Holder(f"key {key.key_id}", statements, old_keys, new_keys)
         statements = _list_statements(directory, user)
         yield _Holder(f"user {user.name}", statements, _describe(user), new_keys if is_renamed else {})
     for old_arn, new_arn in rename.arns.items():
@@ -112,7 +118,10 @@ def _iter_holders(directory: Directory, session: sessions.Session, rename: Renam
             old_keys, new_keys = {"aws:SourceArn": (old_arn,)}, {"aws:SourceArn": (new_arn,)}
     for role in directory.roles.values():
         yield _Holder(f"role {role.name}", _list_statements(directory, role), _describe(role), {})
-        if new_keys:
+        if rename.user is not None and user_before is not None:
+            trust = _select_statements(role.trust, role.event.trusted_ids, user_before)
+            yield _Holder(f"role {role.name}", trust, old_keys, new_keys)
+        elif new_keys:
             yield _Holder(f"role {role.name}", list(role.trust), old_keys, new_keys)
     if session.policies or session.policy_arns:
         session_policies = authorization.collect_policies(directory, session).session_policies
@@ -130,11 +139,12 @@ def _list_statements(directory: Directory, entity: Role | User) -> list[document
     return [statement for policy in (*inline, *managed) for statement in policy]
 
 
-def _list_key_statements(key: KeyChanged, user: User) -> list[document.Statement]:
-    """Returns the statements of a key policy whose `Principal` includes `user`, without that element."""
-    arns = document.select_caller_arns([user.arn], user.unique_id, key.principal_ids)
+def _select_statements(
+    statements: document.Policy, principal_ids: Mapping[str, str], user: User
+) -> list[document.Statement]:
+    """Returns the statements of a key policy or trust policy whose `Principal` includes `user`, without that element."""
+    arns = document.select_caller_arns([user.arn], user.unique_id, principal_ids)
     principals = {document.Principal("AWS", arn) for arn in ("*", f"arn:aws:iam::{ACCOUNT}:root", *arns)}
-    statements = document.parse_key_policy(key.policy)
     return [statement._replace(principals=()) for statement in statements if principals & set(statement.principals)]
 
 

@@ -3,8 +3,7 @@
 Names are case-insensitive, as in IAM; values are not. If a policy used a key that no request contains, its condition
 would never match, and a Deny would have no effect. Such a policy is therefore rejected when it is stored. AWS's global
 keys and `kms:ViaService` are the exception: policies may use all of them, so that existing AWS policies are accepted.
-Some of these keys never have a value here: `aws:Referer`, `aws:UserAgent`, and those of organizations, networks and
-second factors.
+Some of these keys never have a value here; see `is_never_set`.
 
 Sources: AWS IAM User Guide, "AWS global condition context keys", "IAM and AWS STS condition context keys"; AWS KMS
 Developer Guide, "AWS KMS condition keys".
@@ -123,6 +122,16 @@ def fold(name: str) -> str:
 
 _NAMES = {fold(name): name for name in NAMES}
 _FEDERATION = {fold(name) for name in FEDERATION_KEYS}
+_NEVER_SET = (
+    "aws:assumedroot", "aws:calledvia", "aws:chatbot", "aws:ec2instance", "aws:multifactorauth", "aws:principalorg",
+    "aws:referer", "aws:resourceorg", "aws:sourceorg", "aws:sourcevpc", "aws:useragent", "aws:vpcsourceip",
+    "kms:viaservice",
+)  # fmt: skip
+
+
+def is_never_set(key: str) -> bool:
+    """Returns whether `key` is one of AWS's keys that no request has here."""
+    return fold(key).startswith(_NEVER_SET)
 
 
 def to_canonical_name(name: str) -> str:

@@ -1,8 +1,8 @@
 """Parses and evaluates policy documents. An explicit deny takes precedence over every allow.
 
 A document is validated when it is stored. Unknown elements, unknown operators and duplicate JSON keys are rejected, and
-so are actions, resources and condition keys that no request can have, except AWS's global condition keys
-(`condition_keys.py`).
+so are malformed actions and resources, and unknown condition keys (`condition_keys.py`). As at AWS, a well-formed
+action or resource is accepted even if no request has it; `iam/policy_check.py` finds those.
 
 There are three kinds of documents:
 
@@ -351,7 +351,7 @@ def _parse_scalar(number: int, operator: str, value: Any) -> str:
     raise malformed_error(number, f"Condition.{operator}: expected a string, a number or a boolean, found {value!r}")
 
 
-# Validation of actions and resources. One that no request can have would make a Deny without effect.
+# Validation of actions and resources. A malformed one would make a Deny without effect.
 # Sources: AWS IAM User Guide, "IAM JSON policy elements: Resource"; what AWS rejected, as recorded in getmoto/moto
 # (tests/test_iam/test_iam_policies.py) and sustinbebustin/understudy (testdata/parity/iam/IAM-EVAL-35: IAM's types).
 
@@ -367,7 +367,7 @@ _IAM_ARN = re.compile(rf"arn:[^:]+:iam::[^:]*:(\*|root|({'|'.join(_IAM_TYPES)})/
 
 
 def _check_can_apply(number: int, statement: Statement) -> None:
-    """Raises MalformedPolicyError for an action, resource or condition key that no request can have."""
+    """Raises MalformedPolicyError for a malformed action or resource, or an unknown condition key."""
     for action in statement.actions:
         if not _ACTION.fullmatch(action):
             raise malformed_error(
@@ -511,6 +511,17 @@ def parse_variable_names(text: str) -> list[str]:
 def as_wildcards(text: str) -> str:
     """Replaces each policy variable (`${…}`) in `text` by the wildcard `?`."""
     return _VARIABLE.sub("?", text)
+
+
+def substitute_variables(text: str, context: Context) -> str:
+    """Replaces the policy variables that have one value in `context`, whose keys are in lower case. Keeps the others."""
+
+    def substitute(variable: re.Match[str]) -> str:
+        form = _VARIABLE_FORM.fullmatch(variable[1])
+        values = context.get(condition_keys.fold(form[1]), ()) if form else ()
+        return values[0] if len(values) == 1 else variable[0]
+
+    return _VARIABLE.sub(substitute, text)
 
 
 def takes_variables(condition: Condition) -> bool:

@@ -74,6 +74,27 @@ async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_p
         await ann("clone", f"{system.url}/git/secret", "secret")
 
 
+async def test_the_record_of_a_denied_push_names_user_repository_and_ref(system: System, tmp_path: Path) -> None:
+    eve = await create_user(system, tmp_path / "eve", allow("GitPush", Condition=MAIN))
+    directory = await eve.create_working_copy("work", f"{system.url}/git/web")
+    with pytest.raises(GitFailedError):
+        await eve("push", "origin", "main:other", cwd=directory)
+    record = await system.wait_for_audit_record("GitPush")
+    assert [resource["ARN"] for resource in record["resources"]] == ["arn:aws:codecommit:local:000000000000:web"]
+    assert (record["userIdentity"]["userName"], record["requestParameters"]["refs"]) == ("eve", "refs/heads/other")
+    assert "roleArn" not in record["requestParameters"]
+
+
+async def test_the_region_of_a_signature_does_not_avoid_a_deny(system: System) -> None:
+    elsewhere = {"StringNotEquals": {"aws:RequestedRegion": principals.REGION}}
+    key = await principals.create_user(
+        system, "ann", principals.ALLOW_ALL, {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": elsewhere}
+    )
+    git = principals.client(system, "codecommit", key)
+    assert (await principals.rejected(git.get_repository, repositoryName="web"))[0] == "AccessDeniedException"
+    assert await principals.call(principals.client(system, "kms", key).list_keys)
+
+
 async def test_git_login_sets_git_up_for_a_gateway(system: System, tmp_path: Path) -> None:
     key = await principals.create_user(system, "ann", allow("GitPull", "GitPush"))
     base_environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}

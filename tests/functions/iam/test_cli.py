@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import configparser
 import json
+import re
 import stat
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,13 @@ from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.kms.local_system import System
 from typer.testing import CliRunner, Result
 
+import sixfold_functions
 from sixfold.cli.main import app
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.directory import read_directory
+from sixfold_functions.policy import condition_keys
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SESSION = botocore.session.Session()
@@ -43,6 +46,13 @@ async def run_json(system: System, *args: str) -> Any:
     lines = result.stdout.splitlines()  # the functions' log goes to the same place here
     first = next(number for number, line in enumerate(lines) if line[:1] in ("{", "["))
     return json.JSONDecoder().raw_decode("\n".join(lines[first:]))[0]
+
+
+async def read_decision(system: System, *args: str) -> str:
+    result = await run_command(system, *args, "--json")
+    [decision] = re.findall(r'"decision": ?"(\w+)"', result.stdout)
+    assert result.exit_code == (1 if decision == "undecided" else 0)
+    return str(decision)
 
 
 async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
@@ -193,13 +203,14 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
 
     async def get_decision(action: str, resource: str, *more: str) -> str:
         args = ("policy", "explain", "role/mover", action, resource, "--region", principals.REGION, *more)
-        return str((await run_json(system, *args))["decision"])
+        return await read_decision(system, *args)
 
     assert await get_decision("kms:Decrypt", key) == "denied"
     assert (
         await get_decision("kms:Decrypt", key, "--condition", "kms:EncryptionAlgorithm=RSAES_OAEP_SHA_256") == "allowed"
     )
-    assert await get_decision("kms:UpdateAlias", key) == "allowed"
+    assert await get_decision("kms:UpdateAlias", key) == "undecided"
+    assert await get_decision("kms:UpdateAlias", key, "--condition", "aws:SecureTransport=false") == "allowed"
     assert await get_decision("kms:UpdateAlias", key, "--condition", "aws:securetransport=true") == "denied"
     assert await get_decision("kms:UpdateAlias", "alias/moved") == "denied"
 
@@ -210,3 +221,46 @@ async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System
     trusted = principals.trust("000000000000", tagged)
     arn = await principals.create_role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])
     assert (await run_json(system, "policy", "explain", "user/alice", "sts:AssumeRole", arn))["decision"] == "allowed"
+
+
+WEB = "arn:aws:codecommit:local:000000000000:web"
+DENY_PULL = {"Effect": "Deny", "Action": "codecommit:GitPull", "Resource": WEB}
+
+
+async def test_an_explanation_does_not_guess(system: System) -> None:
+    values = {"aws:ResourceTag/Status": "secret", "aws:SecureTransport": "true", "aws:SourceIp": "10.0.0.1"}
+    denies = [{**DENY_PULL, "Condition": {"StringEquals": {key: value}}} for key, value in values.items()]
+    await principals.create_user(system, "al", ALLOW_ALL, *denies)
+    args = ("policy", "explain", "user/al", "codecommit:GitPull")
+    absent = [f"--condition={key}=" for key in values]
+    for index, (key, value) in enumerate(values.items()):
+        assert await read_decision(system, *args, WEB, *absent[:index], *absent[index + 1 :]) == "undecided"
+        assert await read_decision(system, *args, WEB, f"--condition={key}={value}") == "denied"
+    assert await read_decision(system, *args, WEB, *absent) == "allowed"
+    assert await read_decision(system, *args, f"{WEB}2") == "allowed"
+    for resource in ("web", "user/boss", "arn:aws:codecommit:::web"):
+        assert (await run_command(system, *args, resource)).exit_code == 2
+
+
+async def test_a_deny_that_never_applies_is_named(system: System, tmp_path: Path) -> None:
+    parts: list[dict[str, Any]] = [
+        *({"Action": action} for action in ("codecommit:GitPul", "kms:Decrpt", "codecomit:GitPull", "kms:ReEncrypt")),
+        *({"Resource": resource} for resource in ("arn:aws:codecommit:::web", f"{WEB}.git", f"{WEB}/*")),
+        {"Condition": {"StringLike": {"aws:UserAgent": "git/*"}}},
+    ]
+    effective = [DENY_PULL, {**DENY_PULL, "Action": "kms:Re*", "Resource": "arn:aws:kms:*"}]
+    await principals.create_user(system, "al", *effective)
+    assert await run_json(system, "policy", "check") == []
+    path = tmp_path / "policy.json"
+    path.write_text(json.dumps({"Version": "2012-10-17", "Statement": [DENY_PULL | part for part in parts]}))
+    stored = await run_command(system, "user", "put-policy", "al", "typos", str(path))
+    assert (stored.exit_code, stored.stderr.count("warning: the Deny")) == (0, len(parts))
+    checked = await run_command(system, "policy", "check", "--json")
+    assert (checked.exit_code, checked.stdout.count("never applies")) == (1, len(parts))
+
+
+async def test_the_policy_check_knows_each_action_in_the_code() -> None:
+    sources = (path.read_text() for path in Path(sixfold_functions.__file__).parent.rglob("*.py"))
+    pattern = re.compile(r'"((?:sixfold|iam|sts|kms|code[a-z]+):[A-Z]\w+)"')
+    actions = {name for source in sources for name in pattern.findall(source)} - set(condition_keys.NAMES)
+    assert {action for action in actions if iam.find_action_problem(action)} == {"kms:ReEncrypt"}

@@ -55,7 +55,6 @@ class Surface(NamedTuple):
     """The resource, as its API returned it."""
     audited_as: str
     """The operation in the audit record of a denial; empty if this test does not read that record."""
-    region: str = REGION
     is_tls: bool = False
     has_tags: bool = True
 
@@ -179,13 +178,13 @@ def list_http_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[Sur
         for name, method, path, options in requests:
             yield Surface(name, functools.partial(attempt_git, method, path, **options), arn, operation)
     route = functools.partial(attempt, "GET", "/git/web/commits/main/status", auth=Signature(*user.key))
-    yield Surface("commit status", route, arn, "GetCommitStatus", "local")
+    yield Surface("commit status", route, arn, "GetCommitStatus")
     claims = tokens.Claims(
         purpose="session", id="0" * 32, signed_s=int(user.cloud.system.process.clock.now()), access_key=user.key[0]
     )
     headers = {"Authorization": f"Bearer {tokens.sign(claims, user.key[1])}"}
     page = functools.partial(attempt, "GET", "/dashboard/api/pages/repositories?name=web&tab=branches", headers=headers)
-    yield Surface("dashboard", page, arn, "GetRepository", "local")
+    yield Surface("dashboard", page, arn, "GetRepository")
 
 
 @contextlib.contextmanager
@@ -205,7 +204,7 @@ def open_ssh_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[list
 
     with loop.wrap_async_context_manager(loop.call(connect)) as connection:
         yield [
-            Surface(f"SSH {command}", functools.partial(loop.call, attempt, command), arn, operation, "local", True)
+            Surface(f"SSH {command}", functools.partial(loop.call, attempt, command), arn, operation, is_tls=True)
             for command, operation in (
                 ("git-upload-pack /git/web", "GitPull"),
                 ("git-receive-pack /git/web", "GitPush"),
@@ -215,7 +214,7 @@ def open_ssh_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[list
 
 
 def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
-    context = {"aws:SourceIp": ADDRESS, "aws:ResourceTag/tier": "gold", "aws:RequestedRegion": REGION}
+    context = {"aws:SourceIp": ADDRESS, "aws:ResourceTag/tier": "gold", "aws:SecureTransport": "false"}
 
     def list_protections() -> bool:
         names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "SIXFOLD_GIT_URL")
@@ -227,6 +226,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
 
     def explain() -> bool:
         options = [f"--condition={name}={value}" for name, value in context.items()]
+        options += ["--condition=aws:TagKeys=", "--condition=aws:RequestTag/tier="]
         with structlog.testing.capture_logs():
             explanation = Sixfold(user.cloud.system.data_dir).json(
                 "policy", "explain", f"user/{user.name}", "codecommit:GitPull", arn, *options
@@ -243,7 +243,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
         )
         return bool(response["EvaluationResults"][0]["EvalDecision"] == "allowed")
 
-    yield Surface("command", list_protections, arn, "ListProtections", "local")
+    yield Surface("command", list_protections, arn, "ListProtections")
     yield Surface("policy explain", explain, arn, "")
     yield Surface("simulation", simulate, arn, "")
 
@@ -268,7 +268,7 @@ def list_condition_cases(user: User) -> Iterator[Case]:
     ]
     predicates: dict[str, Callable[[Surface], bool]] = {
         "aws:SecureTransport": lambda surface: surface.is_tls,
-        "aws:RequestedRegion": lambda surface: surface.region == REGION,
+        "aws:RequestedRegion": lambda surface: ":kms:" in surface.arn,  # the others are in `local`
         "aws:ResourceTag/tier": lambda surface: surface.has_tags,
     }
     for operator, key, value in values:

@@ -12,6 +12,8 @@ from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, table
 from sixfold_functions.aws import gateway_client
+from sixfold_functions.iam import policy_check
+from sixfold_functions.policy import document
 
 
 async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:
@@ -40,6 +42,12 @@ NameArgument = Annotated[str, typer.Argument(help="Name of the user or role.")]
 PolicyArgument = Annotated[str, typer.Argument(help="Name of the policy.")]
 
 
+def warn_about_denies(text: str) -> None:
+    """Prints a warning for each part of a Deny in the valid permission policy `text` that can never apply."""
+    for problem in policy_check.check_policy(document.parse_permission_policy(text)):
+        typer.echo(f"warning: {problem}", err=True)
+
+
 def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
     noun, member = kind.lower(), f"{kind}Name"
@@ -59,6 +67,7 @@ def add_policy_commands(app: typer.Typer, kind: str) -> None:
     ) -> Result:
         text = read_document(file, "the policy")
         await call_iam(ctx, f"put_{noun}_policy", **{member: name}, PolicyName=policy, PolicyDocument=text)
+        warn_about_denies(text)
         summary = {member: name, "PolicyName": policy}
         return Result(summary, f"Policy {policy} of {noun} {name} is stored.")
 

@@ -93,7 +93,6 @@ class WebIdentityRequest(NamedTuple):
     duration_s: int
     session_policies: SessionPolicies
     source_ip: str
-    region: str
     by_tls: bool
 
 
@@ -113,9 +112,7 @@ def parse_role_name(arn: str) -> str:
     return name
 
 
-def parse_web_identity_call(
-    parameters: Mapping[str, Any], source_ip: str, region: str, *, by_tls: bool
-) -> WebIdentityRequest:
+def parse_web_identity_call(parameters: Mapping[str, Any], source_ip: str, *, by_tls: bool) -> WebIdentityRequest:
     """Reads and validates the parameters of an AssumeRoleWithWebIdentity call. Raises AwsError."""
     arn = parameters["RoleArn"]
     return WebIdentityRequest(
@@ -126,7 +123,6 @@ def parse_web_identity_call(
         parameters.get("DurationSeconds", SESSION_S_DEFAULT),
         parse_session_policies(parameters),
         source_ip,
-        region,
         by_tls,
     )
 
@@ -172,7 +168,7 @@ def is_trusted(role: Role, identity: oidc.Identity, call: WebIdentityRequest, no
     prefix = trust_policy.to_issuer_key(identity.issuer)
     context = {f"{prefix}:{claim}": values for claim, values in identity.claims.items()}
     context[f"{prefix}:aud"] = (identity.audience,)
-    context |= call_condition_keys(now_s, call.source_ip, call.region, by_tls=call.by_tls)
+    context |= call_condition_keys(now_s, call.source_ip, region="", by_tls=call.by_tls)
     context["sts:RoleSessionName"] = (call.session_name,)
     context["sts:DurationSeconds"] = (str(call.duration_s),)
     request = document.Request(

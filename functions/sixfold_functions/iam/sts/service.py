@@ -301,7 +301,7 @@ class StsService:
         await record(_build_call_record(call, result, self._now_ms()))
 
     async def _assume(self, call: Call) -> AssumedRole:
-        request = parse_web_identity_call(call.parameters, call.source_ip, call.region, by_tls=call.is_tls)
+        request = parse_web_identity_call(call.parameters, call.source_ip, by_tls=call.is_tls)
         fetcher = await self._process.resources.get(open_fetcher)
         await self._keys()
         new_id = sessions.generate_access_key_id(self._entropy)

@@ -391,9 +391,11 @@ def _print_entry(entry: AuditRecordAppended, *, as_json: bool) -> None:
         identity.get("arn") or identity.get("principalId") or identity.get("accessKeyId") or identity.get("type", "")
     )
     keys = ", ".join(str(resource.get("ARN", "")) for resource in record.get("resources", ()))
+    refs = (record.get("requestParameters") or {}).get("refs", "")
+    target = f"{keys}  {refs}" if refs else keys
     outcome = f"rejected: {entry.error_code}" if entry.error_code else "allowed"
     output.console.print(
-        output.escape_control(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {caller}  {keys}"),
+        output.escape_control(f"{record.get('eventTime', '')}  {entry.event_name}  {outcome}  {caller}  {target}"),
         markup=False,
         highlight=False,
         soft_wrap=True,

@@ -85,25 +85,28 @@ def from_call(
 
 
 def from_identity_call(call: IamCallRecorded, *, event_id: str) -> dict[str, Any]:
-    """Creates the CloudTrail record of an IAM or STS call."""
+    """Creates the CloudTrail record of a call of any service but KMS."""
+    resource = call.resource[:TEXT_CHARS_MAX]
+    role = {"roleArn": resource, "roleSessionName": call.session_name[:TEXT_CHARS_MAX]} if call.service == "sts" else {}
+    identity_type = _get_identity_type(call)
+    user_name = call.principal.rpartition("/")[2] if identity_type == "IAMUser" else call.subject
     error = (call.error_code, call.error_message) if call.error_code else None
     record = _build_record(f"{call.service}.amazonaws.com", call.action, event_id, call.called_at_ms, error)
     record |= {
         "userIdentity": {
-            "type": _get_identity_type(call),
+            "type": identity_type,
             "principalId": call.principal[:TEXT_CHARS_MAX],
             "identityProvider": call.issuer[:TEXT_CHARS_MAX],
-            "userName": call.subject[:TEXT_CHARS_MAX],
+            "userName": user_name[:TEXT_CHARS_MAX],
         },
         "requestParameters": {
-            "roleArn": call.resource[:TEXT_CHARS_MAX],
-            "roleSessionName": call.session_name[:TEXT_CHARS_MAX],
+            **role,
             **{name[:1].lower() + name[1:]: text[:TEXT_CHARS_MAX] for name, text in call.parameters.items()},
         },
         "responseElements": {"credentials": {"accessKeyId": call.access_key_id}} if call.access_key_id else None,
         "requestID": call.call_id,
         "readOnly": call.service == "sts" or call.action.startswith(("Get", "List", "Simulate")),
-        "resources": [],
+        "resources": [] if resource in ("", "*") else [{"accountId": key_store.ACCOUNT, "ARN": resource}],
     }
     if call.source_ip:
         record["sourceIPAddress"] = call.source_ip

@@ -1,8 +1,9 @@
-"""`sixfold policy explain`: shows which policy statement allows or denies a call."""
+"""`sixfold policy`: shows which policy statement allows or denies a call, and which can deny nothing."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import functools
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -24,8 +25,14 @@ from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.condition_keys import to_canonical_name
-from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, parse_permission_policy
+from sixfold_functions.policy.condition_keys import RESOURCE_TAG, fold, is_never_set, to_canonical_name
+from sixfold_functions.policy.document import (
+    MalformedPolicyError,
+    Principal,
+    Request,
+    parse_key_policy,
+    parse_permission_policy,
+)
 from sixfold_functions.policy.explain import Finding
 from sixfold_functions.root_key.file_format import DomainKeys
 
@@ -36,6 +43,20 @@ EMPTY_DOMAIN_KEYS = DomainKeys(b"", "")
 """Empty domain keys. An explanation does not decrypt key material."""
 ALIAS_OPERATIONS = frozenset({"CreateAlias", "DeleteAlias", "UpdateAlias"})
 """Operations on aliases. They are explained for the alias if the resource is an alias, otherwise for the key."""
+_CALL_KEYS = (
+    "aws:sourceip",
+    "aws:securetransport",
+    "aws:requesttag/",
+    "aws:tagkeys",
+    "codecommit:",
+    "iam:",
+    "kms:",
+    "sixfold:",
+    "sts:",
+)
+"""Prefixes of the condition keys that come from a call's connection or parameters."""
+_DERIVED_KEYS = ("kms:encryptioncontext", "kms:requestalias", "kms:resourcealiases")
+"""Prefixes of those among them that follow from the command's arguments, also if they have no value."""
 
 
 class Explanation(NamedTuple):
@@ -49,6 +70,29 @@ class Explanation(NamedTuple):
     findings: Sequence[Finding]
     missing: Sequence[str]
     """Condition keys that the policies use but the request does not have."""
+
+    @property
+    def depends_on(self) -> list[str]:
+        """The condition keys that were not given, and that may reverse the decision."""
+        return policy_explain.list_deciding_keys(self.findings, allowed=self.allowed)
+
+
+def _is_unknown(key: str, *, given: Collection[str], has_resource_tags: bool) -> bool:
+    """Returns whether a real call may have a value for the condition key `key` that the explanation lacks."""
+    name = fold(key)
+    if name in map(fold, given) or is_never_set(name) or name.startswith(_DERIVED_KEYS):
+        return False
+    return name.startswith(_CALL_KEYS) or (name.startswith(fold(RESOURCE_TAG)) and not has_resource_tags)
+
+
+def _check_call(action: str, resource: str) -> None:
+    """Raises UsageError if no call has `action` or `resource`. A Deny would not match them."""
+    if problem := identity.find_action_problem(action):
+        raise errors.UsageError(problem)
+    if action.startswith("kms:") and not resource.startswith("arn:"):
+        return  # the id or alias of a key
+    if problem := identity.find_resource_problem(resource):
+        raise errors.UsageError(problem)
 
 
 def explain_call(
@@ -68,14 +112,15 @@ def explain_call(
     `pairs` is the encryption context. `context` sets the values of policy condition keys, and overrides the values that
     a real request would have. Raises InvalidEntryError, or AwsError if the resource is invalid.
     """
-    simulated = identity.Caller.without_connection(session, region)
-    caller_arn = identity.format_session_arn(session)
     service, _, operation = action.partition(":")
+    simulated = identity.Caller.without_connection(session, region if service == "kms" else "")
+    caller_arn = identity.format_session_arn(session)
     is_alias_operation = operation in ALIAS_OPERATIONS and "alias/" in resource
     if is_alias_operation and not resource.startswith("arn:"):
         resource = key_store.format_arn_prefix(region) + resource
     if service != "kms" or resource == "*" or is_alias_operation:
-        identity_explanation = identity.explain(directory, simulated, action, resource, context, now_s)
+        is_unknown = functools.partial(_is_unknown, given=context, has_resource_tags=action == "sts:AssumeRole")
+        identity_explanation = identity.explain(directory, simulated, action, resource, context, now_s, is_unknown)
         return Explanation(
             identity_explanation.allowed,
             identity_explanation.reason,
@@ -112,7 +157,10 @@ def explain_call(
     )
     lookup = authorization.find(call, resource)
     request_context = {**condition_keys.build_conditions(call, lookup), **context}
-    identity_explanation = identity.explain(directory, simulated, action, lookup.arn, request_context, now_s)
+    is_unknown = functools.partial(_is_unknown, given=request_context, has_resource_tags=True)
+    identity_explanation = identity.explain(
+        directory, simulated, action, lookup.arn, request_context, now_s, is_unknown
+    )
     if lookup.key is None:
         return Explanation(
             False,
@@ -127,7 +175,7 @@ def explain_call(
     root = Principal("AWS", authorization.ROOT_ARN)
     names = (*(Principal("AWS", arn) for arn in caller.get_matching_arns(lookup.key.principal_ids)), root)
     request = Request(action, lookup.arn, {**request_context, **caller.context}, names)
-    key_findings = policy_explain.evaluate_statements([("key policy", policy)], request)
+    key_findings = policy_explain.evaluate_statements([("key policy", policy)], request, is_unknown)
     grants = authorization.find_grants(call, lookup.key.key_id, operation)
     findings = [
         *identity_explanation.findings,
@@ -181,14 +229,14 @@ def _format_reason(
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Explain decisions of policies.",
+    help="Explain and check policies.",
     epilog="Example:  sixfold policy explain role/reader kms:Decrypt alias/payments",
 )
 
 
 @app.callback()
 def group() -> None:
-    """Explain decisions of policies."""
+    """Explain and check policies."""
 
 
 @command(app)
@@ -196,23 +244,26 @@ async def explain(
     process: Process,
     principal: Annotated[str, typer.Argument(help="Caller: role/NAME, user/NAME or an ARN.")],
     action: Annotated[str, typer.Argument(help="Action, for example kms:Decrypt or sts:AssumeRole.")],
-    resource: Annotated[str, typer.Argument(help="Id, ARN or alias of a key, ARN of a role, or `*`.")] = "*",
+    resource: Annotated[str, typer.Argument(help="ARN of the resource, id or alias of a key, or `*`.")] = "*",
     context: Annotated[
         list[str] | None, typer.Option("--context", help="Entry of the encryption context, for example topic=payments.")
     ] = None,
     tag: Annotated[list[str] | None, typer.Option(help="Tag or claim of the session, for example team=risk.")] = None,
     condition: Annotated[
-        list[str] | None, typer.Option(help="Condition key of the request, for example aws:SourceIp=10.0.0.1.")
+        list[str] | None,
+        typer.Option(help="Condition key of the request, for example aws:SourceIp=10.0.0.1. `KEY=` means no value."),
     ] = None,
     session_policy: Annotated[Path | None, typer.Option(help="File with a session policy (JSON).")] = None,
     region: Annotated[str, typer.Option(help="Region of a key without an ARN.")] = key_store.REGION,
 ) -> Result:
     """Explain why a role or user may or may not do something.
 
-    Shows the decision, the statement that decided, and why the other statements do not apply.
+    Shows the decision, the statement that decided, and why the other statements do not apply. If the decision depends
+    on a condition key that you did not give, it is `undecided`, and the exit code is 1.
 
     Example:  sixfold policy explain role/reader kms:Decrypt alias/payments --tag team=risk --context topic=payments
     """
+    _check_call(action, resource)
     session_policies = () if session_policy is None else (_read_policy(session_policy),)
     await process.require_bus().create_topics(topics)
     directory = await identity.read_directory(process)
@@ -228,14 +279,40 @@ async def explain(
             session,
             action,
             resource,
-            {to_canonical_name(name): (value,) for name, value in _parse_pairs("--condition", condition).items()},
+            {
+                to_canonical_name(name): (value,) if value else ()
+                for name, value in _parse_pairs("--condition", condition).items()
+            },
             _parse_pairs("--context", context),
             region=resource.split(":")[3] if resource.startswith("arn:aws:kms:") else region,
             now_s=now_s,
         )
     except (identity.InvalidEntryError, AwsError) as error:
         raise errors.UsageError(str(error)) from error
-    return Result(_to_json(explanation), _render(explanation))
+    return Result(_to_json(explanation), _render(explanation), exit_code=1 if explanation.depends_on else 0)
+
+
+@command(app)
+async def check(process: Process) -> Result:
+    """Find the parts of Deny statements that can never apply, such as a misspelled action.
+
+    Reads the permission policies of all users, groups and roles, your managed policies, and the key policies. The exit
+    code is 1 if it finds any.
+
+    Example:  sixfold policy check
+    """
+    await process.require_bus().create_topics(topics)
+    policies = list(identity.iter_policies(await identity.read_directory(process)))
+    policies += [(f"key {key.key_id}", parse_key_policy(key.policy)) for key in await identity.read_kms_keys(process)]
+    rows = [
+        {"policy": label, "problem": problem} for label, policy in policies for problem in identity.check_policy(policy)
+    ]
+    lines = [Text(f"{row['policy']}: {row['problem']}") for row in rows]
+    return Result(
+        rows,
+        Group(*lines) if rows else "No Deny with a part that can never apply was found.",
+        exit_code=1 if rows else 0,
+    )
 
 
 def _read_policy(path: Path) -> str:
@@ -259,10 +336,19 @@ def _parse_pairs(option: str, arguments: list[str] | None) -> dict[str, str]:
     return pairs
 
 
+def _format_decision(explanation: Explanation) -> tuple[str, str]:
+    """Returns the decision and its reason."""
+    if keys := explanation.depends_on:
+        return "undecided", f"it depends on {', '.join(keys)}; add --condition KEY=VALUE, or KEY= for no value"
+    return "allowed" if explanation.allowed else "denied", explanation.reason
+
+
 def _to_json(explanation: Explanation) -> dict[str, Any]:
+    decision, reason = _format_decision(explanation)
     return {
-        "decision": "allowed" if explanation.allowed else "denied",
-        "because": explanation.reason,
+        "decision": decision,
+        "because": reason,
+        "depends_on": explanation.depends_on,
         "principal": explanation.principal,
         "action": explanation.action,
         "resource": explanation.resource,
@@ -273,6 +359,7 @@ def _to_json(explanation: Explanation) -> dict[str, Any]:
                 "effect": finding.effect,
                 "applies": finding.applies,
                 "misses": list(finding.misses),
+                "depends_on": list(finding.depends_on),
             }
             for finding in explanation.findings
         ],
@@ -287,13 +374,14 @@ def _render(explanation: Explanation) -> Group:
             finding.source,
             finding.statement,
             finding.effect,
-            "yes" if finding.applies else "no",
+            "maybe" if finding.depends_on else "yes" if finding.applies else "no",
             "; ".join(finding.misses),
         )
         table.add_row(*map(escape, cells))
-    decision = Text("allowed", style="bold green") if explanation.allowed else Text("denied", style="bold red")
+    decision, reason = _format_decision(explanation)
+    color = {"allowed": "green", "denied": "red", "undecided": "yellow"}[decision]
     lines = [
-        Text.assemble(decision, f": {explanation.reason}."),
+        Text.assemble((decision, f"bold {color}"), f": {reason}."),
         Text(f"{explanation.principal} {explanation.action} {explanation.resource}"),
     ]
     if explanation.missing:
