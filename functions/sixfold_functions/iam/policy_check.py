@@ -92,7 +92,7 @@ def _find_expected_resource(pattern: str) -> str | None:
     if len(parts) < arns.PARTS and not pattern.endswith("*"):
         return "arn:aws:SERVICE:REGION:ACCOUNT:RESOURCE"
     _, _, service, region, account, name = (*parts, *["*"] * (arns.PARTS - len(parts)))
-    if not any(matches(known, service) for known in SERVICES):
+    if not any(matches(service_name, service) for service_name in SERVICES):
         return f"a resource of {', '.join(SERVICES)}"
     is_variable = account == "?"
     if not (is_variable or matches(ACCOUNT, account) or (service, account) == ("iam", "aws")):

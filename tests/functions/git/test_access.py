@@ -79,7 +79,7 @@ async def test_the_record_of_a_denied_push_names_user_repository_and_ref(system:
     directory = await eve.create_working_copy("work", f"{system.url}/git/web")
     with pytest.raises(GitFailedError):
         await eve("push", "origin", "main:other", cwd=directory)
-    record = await system.wait_for_audit_record("GitPush")
+    record = await system.wait_for_audit_record("GitPush", error_code="AccessDeniedException")
     assert [resource["ARN"] for resource in record["resources"]] == ["arn:aws:codecommit:local:000000000000:web"]
     assert (record["userIdentity"]["userName"], record["requestParameters"]["refs"]) == ("eve", "refs/heads/other")
     assert "roleArn" not in record["requestParameters"]

@@ -77,10 +77,10 @@ class Explanation(NamedTuple):
         return policy_explain.list_deciding_keys(self.findings, allowed=self.allowed)
 
 
-def _is_unknown(key: str, *, given: Collection[str], has_resource_tags: bool) -> bool:
+def _is_unknown(key: str, *, known_keys: Collection[str], has_resource_tags: bool) -> bool:
     """Returns whether a real call may have a value for the condition key `key` that the explanation lacks."""
     name = fold(key)
-    if name in map(fold, given) or is_never_set(name) or name.startswith(_DERIVED_KEYS):
+    if name in map(fold, known_keys) or is_never_set(name) or name.startswith(_DERIVED_KEYS):
         return False
     return name.startswith(_CALL_KEYS) or (name.startswith(fold(RESOURCE_TAG)) and not has_resource_tags)
 
@@ -119,7 +119,7 @@ def explain_call(
     if is_alias_operation and not resource.startswith("arn:"):
         resource = key_store.format_arn_prefix(region) + resource
     if service != "kms" or resource == "*" or is_alias_operation:
-        is_unknown = functools.partial(_is_unknown, given=context, has_resource_tags=action == "sts:AssumeRole")
+        is_unknown = functools.partial(_is_unknown, known_keys=context, has_resource_tags=action == "sts:AssumeRole")
         identity_explanation = identity.explain(directory, simulated, action, resource, context, now_s, is_unknown)
         return Explanation(
             identity_explanation.allowed,
@@ -157,7 +157,7 @@ def explain_call(
     )
     lookup = authorization.find(call, resource)
     request_context = {**condition_keys.build_conditions(call, lookup), **context}
-    is_unknown = functools.partial(_is_unknown, given=request_context, has_resource_tags=True)
+    is_unknown = functools.partial(_is_unknown, known_keys=request_context, has_resource_tags=True)
     identity_explanation = identity.explain(
         directory, simulated, action, lookup.arn, request_context, now_s, is_unknown
     )
