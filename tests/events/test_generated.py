@@ -91,8 +91,8 @@ def wrap_kind(container: str, inner: Kind) -> Kind:
         values = st.dictionaries(TEXTS, inner.values, max_size=2)
         return Kind(GenericAlias(dict, (str, inner.hint)), values, inner.extremes.map(lambda value: {"a": value}))
     origin, arguments = (list, (inner.hint,)) if container == "list" else (tuple, (inner.hint, ...))
-    values = st.lists(inner.values, max_size=2).map(origin)  # type: ignore[assignment]
-    return Kind(GenericAlias(origin, arguments), values, inner.extremes.map(lambda value: origin([value])))
+    sequences: st.SearchStrategy[Any] = st.lists(inner.values, max_size=2).map(origin)
+    return Kind(GenericAlias(origin, arguments), sequences, inner.extremes.map(lambda value: origin([value])))
 
 
 @st.composite
@@ -110,7 +110,7 @@ def draw_fields(draw: st.DrawFn, kinds: st.SearchStrategy[Kind]) -> tuple[dict[s
 @st.composite
 def draw_struct_kind(draw: st.DrawFn, kinds: st.SearchStrategy[Kind]) -> Kind:
     fields, body = draw(draw_fields(kinds))
-    options = draw(
+    options: Any = draw(
         st.sampled_from(
             [
                 {},
