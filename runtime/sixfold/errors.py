@@ -62,7 +62,9 @@ def find_transient_cause(error: BaseException) -> OSError | None:
     Examples are an I/O error, a full disk, and a lack of memory or file descriptors.
     """
     cause: BaseException | None = error
-    while cause is not None:
+    seen_ids: set[int] = set()  # an error can be its own cause
+    while cause is not None and id(cause) not in seen_ids:
+        seen_ids.add(id(cause))
         if isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS:
             return cause
         cause = cause.__cause__

@@ -206,7 +206,9 @@ def load(data_dir: Path) -> RootKeyFile:
             f"{path} is missing; restore it from its backup, or create a new one with `sixfold kms init`"
         ) from error
     except RootKeyError as error:
-        raise error if str(path) in str(error) else RootKeyError(f"{path}: {error}") from error
+        if str(path) in str(error):
+            raise
+        raise RootKeyError(f"{path}: {error}") from error
     except (OSError, msgspec.MsgspecError) as error:
         raise RootKeyError(f"{path} is not a valid root key file: {error}; restore it from its backup") from error
 
