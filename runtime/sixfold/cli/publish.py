@@ -79,6 +79,8 @@ def _build_sample_value(hint: Any, name: str, outer: tuple[type[Any], ...]) -> A
     `outer` lists the struct types that enclose the field. A list or map of such a type stays empty, to end the
     recursion.
     """
+    if isinstance(hint, typing.NewType):
+        hint = hint.__supertype__
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if hint is str:
         return f"a {name}"

@@ -63,9 +63,7 @@ SavedOption = Annotated[
 
 ArchiveOption = Annotated[
     list[Path] | None,
-    typer.Option(
-        "--archive", exists=True, file_okay=False, help="Also read the segments that were moved to this directory."
-    ),
+    typer.Option("--archive", help="Also read the segments that were moved to this directory."),
 ]
 
 WAIT_S = 90.0
@@ -423,6 +421,9 @@ async def read_trail(
     ctx: typer.Context, verifiers: Sequence[Verifier] | None = None, moved_to: Sequence[Path] | None = None
 ) -> Trail:
     """Reads the part of the audit trail that is not archived, up to the current end."""
+    for directory in moved_to or ():
+        if not directory.is_dir():
+            raise errors.UsageError(f"--archive: expected a directory with moved segments, found none at {directory}")
     async with base.process(ctx) as process:
         await process.require_bus().create_topics(topics)
         return await trails.read(process, verifiers, moved_to or ())
