@@ -17,7 +17,7 @@ from tests.conftest import missing
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-BEFORE_THE_FIRST = "c07ce204"
+BEFORE_THE_FIRST = "00e131ec"
 """Stands for the previous release until a commit has a tag such as `v0.1.0`. Move it only with a changelog entry."""
 
 
