@@ -120,18 +120,25 @@ class CallRecorder:
                 call_id=call.request_id,
                 action=call.operation,
                 principal=authorization.format_session_arn(session),
-                resource=resource[:TEXT_CHARS_MAX],
+                resource=_escape_surrogates(resource)[:TEXT_CHARS_MAX],
                 access_key_id=issued.access_key_id if issued is not None else "",
                 session_name=issued.name if issued is not None else "",
                 error_code=rejection.code if rejection is not None else "",
-                error_message=rejection.message if rejection is not None else "",
+                error_message=_escape_surrogates(rejection.message) if rejection is not None else "",
                 called_at_ms=clocks.now_ms(self._clock),
                 service=call.service,
                 source_ip=call.source_ip,
                 caller_key_id=session.access_key_id,
-                parameters={name: text[:TEXT_CHARS_MAX] for name, text in (parameters or {}).items()},
+                parameters={
+                    name: _escape_surrogates(text)[:TEXT_CHARS_MAX] for name, text in (parameters or {}).items()
+                },
             )
         )
+
+
+def _escape_surrogates(text: str) -> str:
+    """Makes a caller's text valid UTF-8, so that its call can be recorded. The name of a ref can have any bytes."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 async def publish_change(

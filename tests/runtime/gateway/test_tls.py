@@ -188,11 +188,11 @@ def test_the_secret_of_the_ca_is_not_taken_for_another_state_file(tmp_path: Path
 def test_a_damaged_or_half_written_pair_never_replaces_a_working_one(tmp_path: Path) -> None:
     """If the damage leaves a pair that works, it may be loaded. Otherwise the previous one stays, and an error is logged."""
     files = OperatorFiles(tmp_path)
-    files.write("build.example")
+    files.write("build.example", with_ca=True)
     server = open_certificates(tmp_path, files.options, SetClock())
     client = create_strict_context(authority.to_pem([files.authority.certificate]))
     old_pair = {path: path.read_bytes() for path in (files.certificate, files.key)}
-    files.write("build.example", age_days=100)
+    files.write("build.example", age_days=100, with_ca=True)
     expired_pair = {path: path.read_bytes() for path in old_pair}
     new_certificate = files.write("build.example", with_ca=True)
     new_pair = {path: path.read_bytes() for path in old_pair}
