@@ -40,7 +40,9 @@ def _git(system: System, *args: str) -> None:
 
 
 def _measure_mb(system: System, name: str) -> float:
-    return int(subprocess.check_output(["du", "-sk", str(system.data_dir / name)]).split()[0]) * 1024 / 1e6
+    # du fails if a file is deleted meanwhile, but still prints the total.
+    result = subprocess.run(["du", "-sk", str(system.data_dir / name)], capture_output=True, check=False)
+    return int(result.stdout.split()[0]) * 1024 / 1e6
 
 
 async def _release(system: System, process: Process, url: str, number: int) -> None:

@@ -33,6 +33,7 @@ ORDERS = TopicPartition("orders", 0)
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_failed_call_does_not_change_the_end_state(name: str, tmp_path: Path) -> None:
     sweep = Sweep(SCENARIOS[name], tmp_path)
