@@ -1,0 +1,27 @@
+"""Events of released functions: their catalog, and the status that the host reports."""
+
+from __future__ import annotations
+
+from sixfold_events.event import Event
+
+
+class ServerlessCatalogChanged(Event, topic="serverless.catalog", key="entry"):
+    """An application, a version, an alias or a release was stored or deleted."""
+
+    entry: str
+    """`<kind>/<key>`."""
+    document: str
+    """The entry as JSON; empty if it was deleted."""
+    previous: str = ""
+    """The entry before this change; empty if it is new."""
+
+
+class ServerlessStatusChanged(Event, topic="serverless.status", key="entry"):
+    """The host has started or stopped workers of a released function."""
+
+    entry: str
+    """`<kind>/<key>`."""
+    document: str
+    """The entry as JSON; empty if it was deleted."""
+    previous: str = ""
+    """The entry before this change; empty if it is new."""

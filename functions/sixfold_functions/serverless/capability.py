@@ -1,0 +1,20 @@
+"""Registers the capability `serverless`."""
+
+from __future__ import annotations
+
+from sixfold.capability import Capability, Store
+
+capability = Capability(
+    name="serverless",
+    summary="Released functions, which the system runs, scales and rolls back",
+    needs=("iam", "kms"),
+    extra="services",
+    needs_linux=True,
+    stores=(
+        Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
+        Store("topic", "serverless.status", "one record for each released function"),
+    ),
+    handlers="sixfold_functions.serverless.handlers",
+    events=("sixfold_events.types.serverless",),
+    topics="sixfold_functions.serverless.catalog:TOPICS",
+)

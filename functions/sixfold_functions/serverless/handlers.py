@@ -1,0 +1,1 @@
+"""The functions and services of released applications."""

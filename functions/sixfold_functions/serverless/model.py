@@ -1,0 +1,221 @@
+"""Applications, their versions, aliases and releases, and the status of their workers. Free of I/O.
+
+An application is what one release replaces: a module with its functions, or one handler of Lambda's API.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Literal
+
+import msgspec
+
+LIVE = "live"
+"""The alias that `sixfold release` moves. The functions of its version consume their topics."""
+LATEST = 0
+"""The number of Lambda's `$LATEST`, the only version that is replaced. Published versions count from 1."""
+MEMORY_MB = 512
+
+
+class Application(msgspec.Struct, frozen=True, kw_only=True):
+    """A released application."""
+
+    name: str
+    id: str
+    """Unique; a later application of the same name has another id."""
+    kind: Literal["module", "lambda"]
+    """`module` is released with `sixfold release`, and `lambda` is created through Lambda's API."""
+    created_at_ms: int
+    last_number: int = 0
+    """The highest number that a version has had. Numbers are never used twice."""
+    tags: dict[str, str] = {}
+    reserved_concurrency: int | None = None
+
+
+class Code(msgspec.Struct, frozen=True, kw_only=True):
+    """The code of a version. Both digests are SHA-256, of objects in the content store."""
+
+    digest: str
+    """A ZIP archive."""
+    size_bytes: int
+    entry_point: str
+    """A file in the archive such as `app.py`, or a handler of Lambda such as `orders.handler`."""
+    lock_digest: str = ""
+    """The locked dependencies; empty if there are none, or if they are not resolved yet."""
+
+
+class Configuration(msgspec.Struct, frozen=True, kw_only=True):
+    """What the processes of a version get besides the code."""
+
+    memory_mb: int = MEMORY_MB
+    """The limit of each process."""
+    role_arn: str = ""
+    """The IAM role whose session credentials the code gets; empty for none."""
+    role_id: str = ""
+    """The unique id of that role, so that a later role of the same name is not used."""
+    variable_names: tuple[str, ...] = ()
+    encrypted_variables: bytes = b""
+    """The environment variables, encrypted by KMS."""
+    kms_key_arn: str = ""
+    """The key of `encrypted_variables`; empty for the service's own key."""
+    timeout_s: int = 3
+    """Only for a handler of Lambda: the time limit of a call."""
+    runtime: str = ""
+    """Only for a handler of Lambda, for example `python3.11`."""
+
+
+class Declaration(msgspec.Struct, frozen=True, kw_only=True):
+    """What the host must know about a function, because it never imports the code."""
+
+    name: str
+    topics: tuple[str, ...]
+    """All topics that its consumer group reads."""
+    workers_min: int = 1
+    workers_max: int = 1
+    dead_letter_topic: str = ""
+    summary: str = ""
+
+
+class Version(msgspec.Struct, frozen=True, kw_only=True):
+    """Code with its configuration. The content that belongs to an `id` never changes."""
+
+    id: str
+    application: str
+    application_id: str
+    number: int
+    code: Code
+    configuration: Configuration
+    declarations: tuple[Declaration, ...] = ()
+    """Empty for a handler of Lambda, which gets its topics from event source mappings."""
+    description: str = ""
+    created_at_ms: int
+    created_by: str = ""
+
+
+class Canary(msgspec.Struct, frozen=True, kw_only=True):
+    """A second version that gets a part of an alias's traffic."""
+
+    number: int
+    weight: float
+    """Its share of `Invoke` calls, and of the partitions unless `partitions` names them."""
+    partitions: tuple[int, ...] = ()
+    """Its partition numbers, in all topics of all functions."""
+    stops_at_dead_letter: tuple[str, ...] = ()
+    """Functions whose canary stops instead of writing a dead letter, so that a rollback keeps the order of events."""
+
+
+class Alias(msgspec.Struct, frozen=True, kw_only=True):
+    """A name for the version that gets an application's traffic."""
+
+    application: str
+    name: str
+    number: int
+    revision: int
+    """Rises with each change. The workers of a later revision take the partitions from those of an earlier one."""
+    previous_numbers: tuple[int, ...] = ()
+    """The versions before this one, newest first. `sixfold rollback` returns to the first."""
+    canary: Canary | None = None
+    description: str = ""
+
+
+class ReleaseState(enum.StrEnum):
+    """The phase of a release, or its result."""
+
+    CHECKING = "checking"
+    CANARY = "canary"
+    SHIFTING = "shifting"
+    ROLLING_BACK = "rolling_back"
+    RELEASED = "released"
+    REJECTED = "rejected"
+    """A check failed, and nothing has changed."""
+    ROLLED_BACK = "rolled_back"
+
+
+class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one check before a release."""
+
+    name: str
+    problems: tuple[str, ...] = ()
+    """Empty if the check has passed."""
+    detail: str = ""
+    """What was checked, for example `12 open runs`."""
+
+
+class Observation(msgspec.Struct, frozen=True, kw_only=True):
+    """What one version of a function has done since the canary started."""
+
+    records: int = 0
+    attempts: int = 0
+    failures: int = 0
+    dead_letters: int = 0
+    crashes: int = 0
+    delay_s: float = 0.0
+    """The age of the oldest event that waits in its partitions."""
+    halted: str = ""
+    """Why a worker has stopped for good."""
+
+
+class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+    """The old version of a function beside its canary."""
+
+    function: str
+    stable: Observation
+    canary: Observation
+
+
+class Release(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a release or of a rollback."""
+
+    id: str
+    application: str
+    state: ReleaseState
+    started_at_ms: int
+    started_by: str = ""
+    is_rollback: bool = False
+    number: int | None = None
+    """The new version; None until the checks have passed."""
+    previous_number: int | None = None
+    checks: tuple[CheckResult, ...] = ()
+    canary_ends_at_ms: int | None = None
+    comparisons: tuple[Comparison, ...] = ()
+    reason: str = ""
+    """Why it was rejected or rolled back."""
+    redriven: int = 0
+    finished_at_ms: int | None = None
+
+
+class Sleep(msgspec.Struct, frozen=True, kw_only=True):
+    """What the last worker of a function leaves for the host, which starts the next one."""
+
+    wake_at_ms: int | None = None
+    """The time of its next timer, retry or schedule; None if it has none."""
+
+
+class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker process of a released function."""
+
+    process: str
+    """Its name in logs and metrics."""
+    version_id: str
+    number: int
+    revision: int
+    is_canary: bool = False
+    state: Literal["starting", "running", "stopping", "waiting"]
+    pid: int | None = None
+    crashes: int = 0
+    reason: str = ""
+    """Why it has last ended unexpectedly."""
+
+
+class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The workers of one consumer group: a declared function, or an event source mapping."""
+
+    function: str
+    application: str
+    applied_revision: int
+    """The latest revision of the alias whose workers are all ready, while no worker of an earlier one is left."""
+    workers: tuple[WorkerStatus, ...] = ()
+    sleep: Sleep | None = None
+    """Set while the function sleeps."""
+    problem: str = ""
+    """Why the wanted workers cannot start."""
