@@ -237,6 +237,27 @@ EARLIEST = Start("earliest")
 LATEST = Start("latest")
 
 
+class Placement(NamedTuple):
+    """Which partition numbers a group member accepts, and with which priority. It never changes for a member.
+
+    A number goes to one of the members with the highest priority among those that accept it. Without such a member, it
+    stays unassigned. So a new version of a function can take over all partitions, or some as a canary.
+    """
+
+    priority: int = 0
+    partitions: frozenset[int] | None = None
+    """The only numbers that the member accepts; None for all."""
+    excluded: frozenset[int] = frozenset()
+    """Numbers that it never accepts."""
+
+    def accepts(self, number: int) -> bool:
+        """Whether the member may own the partitions with this number."""
+        return number not in self.excluded and (self.partitions is None or number in self.partitions)
+
+
+ANY_PARTITION = Placement()
+
+
 class Offsets(NamedTuple):
     """The readable offsets of a partition: `start` <= offset < `end`."""
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold import errors
 from sixfold.backoff import Backoff
+from sixfold.bus.base import ANY_PARTITION, Placement
 from sixfold.state import row_cache
 
 if TYPE_CHECKING:
@@ -142,6 +143,13 @@ class WorkerSettings:
     """Rows of a table partition that stay in memory."""
     cached_runs_max: int = 1_000
     """Runs of a workflow whose coroutines stay in memory."""
+    placement: Placement = ANY_PARTITION
+    """Which partitions the worker accepts, and its priority in the group."""
+    version: str = ""
+    """The id of the released version that the worker runs. Its metrics reports and dead letters name it."""
+    stops_at_dead_letter: bool = False
+    """For a canary: the function stops for good instead of writing a dead letter, and does not commit that record. So
+    after a rollback, the old version handles the record in order."""
 
     def fit_to_batches(self, batch: Batch, batch_count: int, *, by_partition: bool) -> WorkerSettings:
         """Returns a copy of these settings, with limits that are large enough to fill a batch handler's batches.
