@@ -109,6 +109,37 @@ class Retry:
         return ""
 
 
+class Workers(NamedTuple):
+    """The range of worker processes that the system runs for a released function."""
+
+    min: int
+    """With 0, the function sleeps while it has no work."""
+    max: int
+    """It never gets more workers than it has partitions."""
+
+
+WorkerCount = int | tuple[int, int]
+ONE_WORKER = Workers(1, 1)
+"""The default with stored state, which moves whenever the workers change."""
+STATELESS_WORKERS = Workers(1, 6)
+"""The default without stored state. A topic has six partitions by default."""
+WORKERS_MAX = 64
+
+
+def parse_workers(name: str, workers: object, default: Workers) -> Workers:
+    """Converts the option `workers=` of the function `name`. Raises FunctionDefinitionError."""
+    if workers is None:
+        return default
+    counts = tuple(workers) if isinstance(workers, list | tuple) else (workers, workers)
+    is_pair = len(counts) == 2 and all(type(count) is int for count in counts)
+    if not is_pair or not 0 <= counts[0] <= counts[1] or not 1 <= counts[1] <= WORKERS_MAX:
+        raise FunctionDefinitionError(
+            f"{name}: workers={workers!r}, expected a number from 1 to {WORKERS_MAX}, or a minimum and a maximum as in "
+            "workers=(0, 6)"
+        )
+    return Workers(*counts)
+
+
 def accepts_arguments(target: Callable[..., Any], count: int) -> bool:
     """Whether `target` can be called with `count` positional arguments."""
     with contextlib.suppress(ValueError):  # no signature is available for functions written in C
@@ -217,6 +248,8 @@ class Function(Generic[P, R]):
     concurrency: int = 1
     """Maximum number of handlers that run at once in a worker, over all partitions. With `ordering="partition"`, at
     most one per partition."""
+    workers: Workers = STATELESS_WORKERS
+    """How many processes run it after `sixfold release`, depending on its load. `sixfold run` is always one worker."""
     retry: Retry = field(default_factory=Retry)
     timeout_s: float = 60.0
     """Time limit of one attempt. After it, the attempt is cancelled and counts as failed."""
@@ -391,6 +424,7 @@ def function(
     ordering: Ordering | None = None,
     delay_s: float = 1.0,
     concurrency: int = 1,
+    workers: WorkerCount | None = None,
     retry: Retry | None = None,
     timeout_s: float = 60.0,
     start: Start | StartName | datetime.datetime = EARLIEST,
@@ -426,6 +460,8 @@ def function(
     - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
       created later.
     - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others.
+    - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or
+      `delivery="effectively-once"`. See docs/guides/scaling.md.
     - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
     - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
     - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
@@ -489,6 +525,8 @@ def function(
             every=_parse_schedule(every),
             summary=(inspect.getdoc(handler) or "").partition("\n\n")[0].replace("\n", " "),
         )
+        default_workers = ONE_WORKER if declared.has_keyed_state else STATELESS_WORKERS
+        declared = replace(declared, workers=parse_workers(function_name, workers, default_workers))
         if declared.cpu_bound and declared.resources:
             raise FunctionDefinitionError(
                 f"{function_name}: cpu_bound=True cannot have resources=, because the handler runs in another process; "

@@ -56,6 +56,7 @@ def _create_companion(target: AnyFunction) -> KeyByFunction:
         name=f"{target.name}.key-by",
         handler=_reject_call,
         target=target,
+        workers=target.workers,
         on=tuple(target.key_by),
         # These options refer to the original record, whose topic, key and timestamp the copy does not have.
         filter=target.filter,

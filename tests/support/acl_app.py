@@ -129,7 +129,7 @@ def compute(event: Any, ctx: Context) -> None:
 for format_name in ("avro", "json", "json-schema", "cloudevents"):
     add(format_name, emit, format_name)
 add("resources", emit, resources=[dict], around=[run_handler])
-add("rate", emit, rate="50/s")
+add("rate", emit, rate="50/s", workers=(0, 6))
 add("protobuf", emit, orders_pb2.OrderCancelled)
 add("tables", count, tables="totals", shared_tables="shared", standby=True, dedupe_s=60)
 add("exactly-once", emit, delivery="exactly-once", ordering="key", concurrency=2, timeout_s=30)

@@ -24,15 +24,18 @@ from sixfold import errors, filters
 from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, find_handler_reference
 from sixfold.bus.base import EARLIEST, Record, Start
 from sixfold.functions import (
+    STATELESS_WORKERS,
     Batch,
     Function,
     FunctionDefinitionError,
     Ordering,
     Retry,
     StartName,
+    WorkerCount,
     accepts_arguments,
     check,
     parse_start,
+    parse_workers,
 )
 
 if TYPE_CHECKING:
@@ -220,6 +223,7 @@ def lambda_function(
     timeout_s: float = 60.0,
     ordering: Ordering = "partition",
     concurrency: int = 1,
+    workers: WorkerCount | None = None,
     on_failure: str | None = None,
     report_failures: bool = True,
     memory_mb: int = MEMORY_MB,
@@ -265,6 +269,7 @@ def lambda_function(
         timeout_s=timeout_s,
         ordering=ordering,
         concurrency=concurrency,
+        workers=parse_workers(function_name, workers, STATELESS_WORKERS),
         on_failure=on_failure,
         summary=_extract_summary(handler),
     )

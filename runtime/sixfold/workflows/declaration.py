@@ -101,6 +101,8 @@ class Workflow(Generic[E, R]):
     """How long an ended run is kept. Its id cannot be used again during this time."""
     concurrency: int
     """Maximum number of step attempts that run at once in a worker."""
+    workers: functions.Workers
+    """How many processes run it after `sixfold release`; see `Function.workers`. One by default."""
     result_codec: Codec[Any]
     summary: str = ""
     """First paragraph of the body's docstring, as one line."""
@@ -232,6 +234,7 @@ def workflow(
     name: str | None = None,
     retention: datetime.timedelta = datetime.timedelta(days=7),
     concurrency: int = 100,
+    workers: functions.WorkerCount | None = None,
 ) -> Callable[[Callable[[E, Any], Coroutine[Any, Any, R]]], Workflow[E, R]]:
     """Declares a workflow `async def body(event, run)`. Each event of the type `on` starts a run::
 
@@ -273,6 +276,7 @@ def workflow(
             version=version,
             retention=retention,
             concurrency=concurrency,
+            workers=functions.parse_workers(workflow_name, workers, functions.ONE_WORKER),
             result_codec=_build_codec(f"{workflow_name}: its result", body, result_annotation),
             summary=(inspect.getdoc(body) or "").partition("\n\n")[0].replace("\n", " "),
         )

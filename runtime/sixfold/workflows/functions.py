@@ -63,6 +63,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
         handler=route,
         on=(workflow.on, *signal_classes),
         emits=(message_class,),
+        workers=workflow.workers,
         delivery="exactly-once",
         summary=f"Copies the events of the workflow {workflow.name} into its inbox.",
     )
@@ -75,6 +76,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
         on=(message_class,),
         awaits=(dataclasses.replace(router, on=signal_classes),) if signal_classes else (),  # starts delay no timer
         emits=(*workflow.emits, message_class, inbox.get_status_class(workflow.name), *child_inboxes),
+        workers=workflow.workers,
         tables=(store.TABLE,),
         shared_tables=(store.TABLE,),
         table_types={store.TABLE: bytes},
