@@ -319,14 +319,11 @@ class Function(Generic[P, R]):
     """Creates the object that handles records in place of `handler`; see `worker/extension.py`."""
     awaits: tuple[AnyFunction, ...] = ()
     """A timer fires only after these functions have handled what their topics held at its due time."""
+    has_small_buffers: bool = False
+    """Whether its worker holds few records and rows in memory; see `WorkerSettings.shrink_buffers`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         return self.handler(*args, **kwargs)
-
-    @property
-    def belongs_to_workflow(self) -> bool:
-        """Whether this is the router or the owner of a workflow."""
-        return False
 
     @property
     def module(self) -> str:

@@ -228,12 +228,12 @@ def _check_request(function: AnyFunction, request: Request, inputs: Sequence[str
 def _check_workflow_request(function: WorkflowFunction, request: Request) -> None:
     """Allows only the repairs that other errors name: the router may skip events, and the owner may stay in place."""
     name = function.workflow.name
-    if function.extension is not None and (request.target, request.tables) != ("committed", "keep"):
+    if function.is_owner and (request.target, request.tables) != ("committed", "keep"):
         raise errors.UsageError(
             f"{name} is a workflow: its runs would repeat finished steps, or wait for skipped messages; use `sixfold runs "
             "cancel`, or run the workflow under another name="
         )
-    if function.extension is None and request.target not in ("committed", "latest") and request.partition is None:
+    if not function.is_owner and request.target not in ("committed", "latest") and request.partition is None:
         raise errors.UsageError(
             f"{function.name} would send the runs of {name} their signals twice, and start expired runs again; publish "
             "the events that you need again, or move one partition with --topic and --partition"

@@ -34,7 +34,7 @@ from sixfold.supervisor import entrypoint, formats, function_processes, plan, su
 from sixfold.telemetry import logs
 from sixfold.topology import Topology
 from sixfold.waits import Wait
-from sixfold.workflows.inbox import ROUTER_SUFFIX
+from sixfold.workflows.functions import WorkflowFunction, build_functions
 
 if TYPE_CHECKING:
     from sixfold.gateway.function_server import FunctionServer
@@ -323,7 +323,8 @@ def run(
     functions: tuple[AnyFunction, ...] = ()
     if requested_names or run_all or handler is None:
         functions = _select_functions(requested_names, catalog, run_all=run_all, without=without, references=references)
-        functions = _add_routers(functions, requested_names, catalog)
+        if supervisor_channel.VARIABLE not in os.environ:  # a supervisor starts or leaves out each router itself
+            functions = _add_routers(functions, requested_names)
     if handler is not None:
         lambda_function = _build_lambda_function(
             handler,
@@ -596,10 +597,10 @@ def _select_functions(
     return tuple(functions_by_name.values())
 
 
-def _add_routers(functions: Sequence[AnyFunction], names: Sequence[str], catalog: Catalog) -> tuple[AnyFunction, ...]:
+def _add_routers(functions: Sequence[AnyFunction], names: Sequence[str]) -> tuple[AnyFunction, ...]:
     """Adds the router of each workflow in `names`. Without it, published events would start no run."""
-    owners = [function for function in functions if function.name in names and function.extension is not None]
-    routers = [catalog.functions[owner.name + ROUTER_SUFFIX] for owner in owners]
+    named = [function for function in functions if function.name in names]
+    routers = [build_functions(function.workflow)[0] for function in named if isinstance(function, WorkflowFunction)]
     return tuple({function.name: function for function in (*routers, *functions)}.values())
 
 

@@ -59,8 +59,7 @@ async def status(ctx: typer.Context) -> Result:
     Example:  sixfold status --json
     """
     result = await _read_status(ctx)
-    has_workflows = any(function.name.endswith(".route") for function in result.data["functions"] or ())
-    stuck_runs = await _count_stuck_runs(base.get_settings(ctx)) if has_workflows else {}
+    stuck_runs = await _count_stuck_runs(base.get_settings(ctx))
     notes = [
         f"{name} has stuck runs: {count:,}; see `sixfold runs list {name} --status stuck`"
         for name, count in (stuck_runs or {}).items()
@@ -73,6 +72,8 @@ async def _count_stuck_runs(settings: base.Settings) -> dict[str, int] | None:
     """Returns the number of stuck runs by workflow. Prints a warning and returns None if the bus fails."""
     from sixfold.workflows import store
 
+    if settings.bus_url.startswith("embedded:") and not bus.log_has_owner(settings.data_dir):
+        return {}  # this command must not become the owner
     try:
         async with asyncio.timeout(_BUS_WAIT_S), bus.open_bus(settings.bus_url, data_dir=settings.data_dir) as log:
             return await store.count_stuck(log, clocks.SystemClock())

@@ -519,7 +519,8 @@ class Harness:
                 "advance() needs a ManualClock; on Kafka, and with another clock, time passes by itself"
             )
             end_s = self.clock.monotonic() + seconds
-            while any(function.extension for function in self._functions) and not self.process.stopping.is_set():
+            has_workflows = any(isinstance(function, WorkflowFunction) for function in self._functions)
+            while has_workflows and not self.process.stopping.is_set():
                 await self.until_idle()
                 timer_s = min(self._list_timer_times_s(), default=end_s)
                 seconds = end_s - self.clock.monotonic()

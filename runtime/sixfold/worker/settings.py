@@ -165,7 +165,7 @@ class WorkerSettings:
             backlog_bytes_max=max(self.backlog_bytes_max, batch.bytes_max * batch_count),
         )
 
-    def fit_to_workflow(self) -> WorkerSettings:
+    def shrink_buffers(self) -> WorkerSettings:
         """Returns a copy with smaller limits, because a process keeps the memory that a burst of messages has needed.
 
         Only active runs read their rows again, so the cache of rows follows the cache of runs.

@@ -180,8 +180,8 @@ class Worker:
         if function.delivery == "exactly-once" and function.ordering != "partition":
             backlog = min(settings.backlog_records_max, EXACTLY_ONCE_BACKLOG)
             settings = dataclasses.replace(settings, backlog_records_max=backlog)
-        if function.belongs_to_workflow:
-            settings = settings.fit_to_workflow()
+        if function.has_small_buffers:
+            settings = settings.shrink_buffers()
         if function.batch is not None:
             batch_count = function.concurrency + 1  # one batch that each slot handles, and one that fills up
             settings = settings.fit_to_batches(

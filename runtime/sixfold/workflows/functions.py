@@ -25,10 +25,12 @@ class WorkflowFunction(Function[Any, Any]):
     """The router or the owner of a workflow."""
 
     workflow: AnyWorkflow
+    has_small_buffers: bool = True
 
     @property
-    def belongs_to_workflow(self) -> bool:
-        return True
+    def is_owner(self) -> bool:
+        """Whether this is the owner, and not the router."""
+        return self.name == self.workflow.name
 
     @property
     def module(self) -> str:

@@ -138,6 +138,12 @@ def test_check_names_each_run_that_the_code_would_stop_and_writes_nothing(
     assert asyncio.run(read_ends()) == ends
 
 
+def test_status_reports_the_stuck_runs_of_a_workflow_without_workers(sixfold: Sixfold, harness: SyncHarness) -> None:
+    harness.stop()
+    with running(sixfold, "run", f"{sixfold.app}:accept", ready="partitions assigned"):
+        eventually(lambda: "travel has stuck runs: 1" in sixfold.run("status").stdout, "status has the run")
+
+
 @pytest.mark.slow
 def test_status_reports_a_stuck_run_and_a_client_waits_through_the_restart_that_fixes_it(sixfold: Sixfold) -> None:
     sixfold.rewrite(CODE)
