@@ -52,6 +52,7 @@ def open_bus(
 
     The URL `embedded:` is the log in `data_dir`; `kafka://host:port[,host:port…]` is a Kafka cluster. Other URLs raise
     UsageError. Authentication for a secured cluster is read from `SIXFOLD_KAFKA_…` and `kafka.toml` in `data_dir`.
+    `embedded:PATH.sock` connects to the owner of a log at that socket, and never opens the log itself.
     The defaults of `url` and `data_dir` are those of the command line; see `system_file.locate`.
 
     Set `threaded` in processes that run user handlers. The Kafka client then gets its own thread, which continues while
@@ -61,9 +62,11 @@ def open_bus(
     clock = clock or clocks.SystemClock()
     scheme, _, rest = url.partition(":")
     if scheme == "embedded":
+        from sixfold.bus.embedded import Settings
         from sixfold.bus.embedded.bus import EmbeddedBus
 
-        return EmbeddedBus(data_dir / "bus", clock=clock)
+        owner_socket = Path(rest) if rest.endswith(".sock") else None
+        return EmbeddedBus(data_dir / "bus", clock=clock, settings=Settings(owner_socket=owner_socket))
     if url == system_file.NO_BUS_URL:
         raise errors.UsageError(
             "expected a bus in a Kubernetes pod, found none; set SIXFOLD_BUS to kafka://HOST:PORT, or to embedded: "

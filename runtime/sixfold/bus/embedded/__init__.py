@@ -53,13 +53,18 @@ class Settings:
     """Whether the owner serves the log in a thread. A simulation serves it in its own event loop."""
     vfs: str | None = None
     """Name of the apsw VFS that opens the file; None is the operating system's. Used by the power-loss tests."""
+    owner_socket: Path | None = None
+    """If set, the process only connects to this socket. It never opens the log's directory or becomes the owner."""
 
 
 # Ownership: the process that holds the file lock owns the log and listens on a Unix socket.
 # A forked child that does not start another program shares the lock. So open the bus after a fork.
-# The socket is `bus.sock` in the log's directory. If this path is too long for a socket address (about 100 bytes), the
-# socket is in a private directory, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its name is a hash of the
-# log's directory.
+# The socket is `owner/bus.sock` in the log's directory. If this path is too long for a socket address (about 100 bytes),
+# the socket is below a private directory, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its path has a hash
+# of the log's directory. Either way it is alone in a directory that is never replaced. So a sandbox that mounts this
+# directory reaches each new owner, and no file of the log.
+
+_OWNER_SOCKET = "owner/bus"
 
 
 def acquire(directory: Path) -> FileLock | None:
@@ -81,7 +86,7 @@ def acquire(directory: Path) -> FileLock | None:
     return lock
 
 
-def get_socket_path(directory: Path, name: str = "bus") -> Path:
+def get_socket_path(directory: Path, name: str = _OWNER_SOCKET) -> Path:
     """Returns the path of the Unix socket `name` of the log in `directory`.
 
     The default name is the socket on which the process that owns the log listens.
@@ -99,4 +104,5 @@ def get_socket_path(directory: Path, name: str = "bus") -> Path:
             f"{private} is not a private directory of this user (expected mode 0700); remove it, or use a "
             "shorter data directory"
         )
-    return private / f"{hashlib.sha256(os.fsencode(directory.resolve() / name)).hexdigest()[:24]}.sock"
+    digest = hashlib.sha256(os.fsencode(directory.resolve() / name)).hexdigest()[:24]
+    return private / digest / path.name if name == _OWNER_SOCKET else private / f"{digest}.sock"

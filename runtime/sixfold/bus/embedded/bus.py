@@ -64,7 +64,7 @@ class EmbeddedBus:
 
     @property
     def url(self) -> str:
-        return "embedded:"
+        return f"embedded:{self._settings.owner_socket or ''}"
 
     @property
     def is_owner(self) -> bool:

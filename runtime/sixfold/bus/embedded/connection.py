@@ -469,12 +469,18 @@ class BrokerConnection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.connect_timeout_s
         backoff = Backoff(_DELAY_FIRST_S, _DELAY_MAX_S)
+        owner_socket = self._settings.owner_socket
         while True:
-            if not self.is_owner:
+            if not self.is_owner and owner_socket is None:
                 await self._try_become_owner()
             try:
                 return await self._handshake()
             except (OSError, TimeoutError) as error:
+                if loop.time() > deadline and owner_socket is not None:
+                    raise BusUnavailableError(
+                        f"no owner of the bus responded at {owner_socket} within {self._settings.connect_timeout_s} s "
+                        f"({error}); check with `sixfold status` that the system runs"
+                    ) from error
                 if loop.time() > deadline:
                     raise BusUnavailableError(
                         f"no owner of the bus in {self._directory} responded within "
@@ -495,7 +501,7 @@ class BrokerConnection:
 
     async def _handshake(self) -> _Connection:
         loop = asyncio.get_running_loop()
-        path = str(get_socket_path(self._directory))
+        path = str(self._settings.owner_socket or get_socket_path(self._directory))
         _, connection = await loop.create_unix_connection(
             lambda: _Connection(self, self._settings.frame_bytes_max), path
         )

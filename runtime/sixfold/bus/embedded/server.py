@@ -129,6 +129,7 @@ class Server:
             path = get_socket_path(self._directory)
             path.unlink(missing_ok=True)
             try:
+                path.parent.mkdir(mode=0o700, exist_ok=True)
                 server = await self._loop.create_unix_server(
                     lambda: Session(broker, self._settings.frame_bytes_max, self._warn), path, backlog=256
                 )

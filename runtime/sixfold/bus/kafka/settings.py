@@ -109,6 +109,16 @@ def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
 
     Raises UsageError for an unknown or invalid setting, and for a file that cannot be read.
     """
+    values = read_values(environ, data_dir)
+    return ClientSettings(
+        security=_parse_security(values),
+        compression=_parse_compression(values.get("COMPRESSION", "")),
+        rack=environ.get(ZONE, "").strip() or values.get("ZONE") or None,
+    )
+
+
+def read_values(environ: Mapping[str, str], data_dir: Path) -> dict[str, str]:
+    """Returns the text of each setting that is set, by its name after `PREFIX`. Raises UsageError."""
     unknown = [
         name
         for name in environ
@@ -125,12 +135,7 @@ def read(environ: Mapping[str, str], data_dir: Path) -> ClientSettings:
     for names in (*((name, f"{name}_FILE") for name in _SECRETS), _TOKENS):
         if any(name in env_values for name in names):  # an alternative to these settings
             file_values = {name: text for name, text in file_values.items() if name not in names}
-    values = {**file_values, **env_values}
-    return ClientSettings(
-        security=_parse_security(values),
-        compression=_parse_compression(values.get("COMPRESSION", "")),
-        rack=environ.get(ZONE, "").strip() or file_values.get("ZONE") or None,
-    )
+    return {**file_values, **env_values}
 
 
 def _read_file(path: Path) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 import socket
 import stat
 from pathlib import Path
@@ -49,10 +50,11 @@ async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
     directory = tmp_path / "data" / "bus"
     async with EmbeddedBus(directory, clock=CLOCK):
         modes = await asyncio.to_thread(
-            lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
+            lambda: {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.rglob("*")}
         )
         assert modes == {
             "lock": 0o600,
+            "owner": 0o700,
             "bus.sock": 0o600,
             "log.committed": 0o600,
             "log.sqlite": 0o600,
@@ -85,16 +87,15 @@ async def test_a_long_path_has_its_socket_elsewhere(tmp_path: Path, monkeypatch:
     try:
         async with EmbeddedBus(directory, clock=CLOCK) as first, EmbeddedBus(directory, clock=CLOCK) as second:
             path = embedded.get_socket_path(directory)
-            assert path.parent.parent == runtime
-            assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
+            assert path.parents[2] == runtime
+            assert stat.S_IMODE(path.parents[1].stat().st_mode) == 0o700
             await first.create_topics([TopicSpec(name="t")])
             assert set(await second.topics()) == {"t"}
-        path.parent.chmod(0o777)
+        path.parents[1].chmod(0o777)
         with pytest.raises(BusUnavailableError, match="0700"):
             embedded.get_socket_path(directory)
     finally:
-        path.parent.rmdir()
-        runtime.rmdir()
+        shutil.rmtree(runtime)
 
 
 async def test_an_owner_that_does_not_respond_is_reported(directory: Path) -> None:
