@@ -1,4 +1,4 @@
-"""Runs commands that others wrote (builds, deployment hooks) in a sandbox of bubblewrap (`bwrap`).
+"""Runs commands that others wrote (builds, deployment hooks, released functions) in a sandbox of bubblewrap (`bwrap`).
 
 In the sandbox, a command can access the directories that the caller names, and read the machine's tools. It cannot
 access other files of this user, or Unix sockets in the file system. It uses the machine's network, unless the caller
@@ -70,6 +70,20 @@ def build_wrapper(
         *("--remount-ro", "/"),
         "--",
     )
+
+
+def build_shared_memory_options(temporary: Path) -> tuple[str, ...]:
+    """Returns the options that put /dev/shm into `temporary`. Otherwise files in /dev take memory that no limit counts."""
+    return ("--bind", str(temporary), "/dev/shm", "--remount-ro", "/dev")  # noqa: S108 (the sandbox's own)
+
+
+def remove_directory(directory: Path) -> None:
+    """Deletes a directory if it exists, also if parts of it are read-only or very deep."""
+    with contextlib.suppress(RecursionError):
+        shutil.rmtree(directory, ignore_errors=True)
+    if directory.exists():
+        for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
+            subprocess.run([*command, "--", directory], check=False, capture_output=True)
 
 
 def search_path() -> str:

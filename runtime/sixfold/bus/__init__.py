@@ -179,6 +179,25 @@ def log_has_owner(data_dir: Path) -> bool:
         return probe.connect_ex(str(embedded.get_socket_path(data_dir / "bus"))) == 0
 
 
+def get_owner_socket(url: str, data_dir: Path) -> Path | None:
+    """Returns the socket of the embedded log, whose directory has nothing else. None if `url` is another bus."""
+    from sixfold.bus import embedded
+
+    return embedded.get_socket_path(data_dir / "bus") if url.startswith("embedded:") else None
+
+
+def read_variables(url: str, data_dir: Path) -> dict[str, str]:
+    """Returns this process's settings for the bus at `url` as environment variables, with secrets. Raises UsageError."""
+    if not url.startswith("kafka:"):
+        return {}
+    from sixfold.bus.kafka import settings
+
+    values = settings.read_values(os.environ, data_dir)
+    zone = values.pop("ZONE", "")
+    variables = {settings.PREFIX + name: value for name, value in values.items()}
+    return variables | ({settings.ZONE: os.environ.get(settings.ZONE) or zone} if zone else {})
+
+
 def get_backend_modules(url: str) -> tuple[str, ...]:
     """Returns the names of the modules that `open_bus` imports for `url`, so that a process can import them early.
 

@@ -17,6 +17,7 @@ from sixfold import errors
 from sixfold.files import archive, content_store
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
+from sixfold_functions import sandbox
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.policy.wildcards import matches_path
@@ -224,4 +225,4 @@ async def _open_scratch_directory(process: Process) -> AsyncIterator[Path]:
     try:
         yield directory
     finally:
-        await asyncio.to_thread(directories.remove, directory)
+        await asyncio.to_thread(sandbox.remove_directory, directory)

@@ -21,7 +21,6 @@ from pathlib import Path
 from sixfold.errors import SixfoldError
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold_functions import sandbox
-from sixfold_functions.pipeline.build import directories
 
 UIDS = range(65_520, 65_534)
 """User ids that neither systemd nor Debian assigns. They also exist in containers."""
@@ -62,7 +61,7 @@ class BuildUser:
     def clear(self) -> None:
         """Kills all processes of the Unix user that runs this build, and deletes that user's directory."""
         self.kill_processes()
-        directories.remove(self.directory)
+        sandbox.remove_directory(self.directory)
 
 
 def get_isolation_warning() -> str:

@@ -169,7 +169,7 @@ class Build:
         await directories.run_in_thread(self._remove_files)
 
     def _remove_files(self) -> None:
-        directories.remove(self._directory / directories.FILES)
+        sandbox.remove_directory(self._directory / directories.FILES)
         (self._directory / _ARTIFACT).unlink(missing_ok=True)
 
     async def _run_and_report(self) -> ActionReported:

@@ -17,6 +17,7 @@ from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.private_files import PrivateFileError
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
+from sixfold_functions import sandbox
 from sixfold_functions.git.client import GitError, GitRepositories
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.pipeline.build.logs import BuildLog
@@ -114,7 +115,7 @@ class Cache:
                 self._log.write_line(await directories.run_in_thread(self._store, entry))
             except (OSError, PrivateFileError, subprocess.CalledProcessError) as error:
                 self._log.write_line(f"the cache is not stored: {error}")
-                await directories.run_in_thread(directories.remove, entry)
+                await directories.run_in_thread(sandbox.remove_directory, entry)
         await directories.run_in_thread(_evict, entry.parent)
 
     async def _is_on_its_ref(self) -> bool:
@@ -151,7 +152,7 @@ class Cache:
         if size > BYTES_MAX:
             return f"the cache is not stored: expected at most {BYTES_MAX >> 20} MiB, found more; cache fewer paths"
         (entry / _SIZE).unlink(missing_ok=True)  # without this file, a cache counts as incomplete
-        directories.remove(entry)
+        sandbox.remove_directory(entry)
         entry.mkdir(mode=0o700)
         for path in sorted(sources):
             # Skip a path that was already moved with its parent directory, or that now goes through a link.
@@ -174,7 +175,7 @@ def _evict(parent: Path) -> None:
             with contextlib.suppress(LockHeldError):
                 lock.acquire()
                 (entry / _SIZE).unlink(missing_ok=True)
-                directories.remove(entry)
+                sandbox.remove_directory(entry)
             lock.release()
 
 

@@ -11,14 +11,13 @@ import asyncio
 import contextlib
 import os
 import re
-import shutil
-import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
 from sixfold import errors
 from sixfold.files.lock import FileLock, LockHeldError
+from sixfold_functions import sandbox
 
 LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
 RETENTION_S = 30 * 24 * 3600
@@ -84,15 +83,6 @@ def measure_size(directory: Path, bytes_max: int) -> int:
     return total
 
 
-def remove(directory: Path) -> None:
-    """Deletes a directory if it exists, also if parts of it are read-only or very deep."""
-    with contextlib.suppress(RecursionError):
-        shutil.rmtree(directory, ignore_errors=True)
-    if directory.exists():
-        for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
-            subprocess.run([*command, "--", directory], check=False, capture_output=True)
-
-
 async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs `work` in a thread. If cancelled, first waits for the thread, so that the directory it uses can be deleted."""
     task = asyncio.create_task(asyncio.to_thread(work, *args, **kwargs))
@@ -111,7 +101,7 @@ def prune(data_dir: Path, compute_cutoff_ms: Callable[[int], int]) -> None:
     cutoff_s = compute_cutoff_ms(RETENTION_S * 1000) / 1000
     for changed_s, directory in list_newest_first(get_scratch_directory(data_dir)):
         if changed_s < scratch_cutoff_s:
-            remove(directory)
+            sandbox.remove_directory(directory)
     total = 0
     for count, (changed_s, directory) in enumerate(list_newest_first(_get_root(data_dir) / "builds"), 1):
         for name in (LOG, TESTS):
@@ -121,7 +111,7 @@ def prune(data_dir: Path, compute_cutoff_ms: Callable[[int], int]) -> None:
             lock = FileLock(directory / LOCK)
             with contextlib.suppress(LockHeldError, FileNotFoundError):
                 lock.acquire()
-                remove(directory)
+                sandbox.remove_directory(directory)
             lock.release()
 
 

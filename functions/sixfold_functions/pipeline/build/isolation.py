@@ -72,8 +72,7 @@ def plan(
     environment |= {"PATH": sandbox.search_path(), MARK: run}
     extra_options = (
         *("--bind", str(directory), str(INSIDE), "--chdir", str(INSIDE)),
-        # Otherwise files in /dev take memory that no limit counts.
-        *("--bind", str(directory / "tmp"), "/dev/shm", "--remount-ro", "/dev"),  # noqa: S108 (the sandbox's own)
+        *sandbox.build_shared_memory_options(directory / "tmp"),
         *(() if options.network else ("--unshare-net",)),
     )
     wrapper = sandbox.build_wrapper(

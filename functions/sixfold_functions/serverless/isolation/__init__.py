@@ -1,0 +1,1 @@
+"""What the processes of a version can reach: a sandbox, a memory limit, a role and their variables."""

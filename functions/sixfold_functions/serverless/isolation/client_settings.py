@@ -1,0 +1,79 @@
+"""Passes the system's settings for Kafka and for the schema registry to a version, which cannot see their files.
+
+Certificates and secrets are copied to a directory that the version can read. The copies follow the originals, because
+the Kafka client reads them again for each connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import structlog
+
+from sixfold import bus, errors
+from sixfold.files import private_files
+from sixfold.process import Process
+from sixfold.schema_registry import settings as registry_settings
+
+REFRESH_S = 10.0
+_SECRETS = ("_PASSWORD", "_SECRET", "_TOKEN")
+"""Endings of the variables that have a second form, which ends with `_FILE`."""
+_log = structlog.get_logger(__name__)
+
+
+@contextlib.asynccontextmanager
+async def serve_settings(process: Process, directory: Path) -> AsyncIterator[dict[str, str]]:
+    """Yields the environment variables, and keeps their files in `directory` current. Raises SixfoldError."""
+    environment = await asyncio.to_thread(_copy_settings, process, directory)
+    if not any(name.endswith("_FILE") for name in environment):
+        yield environment
+        return
+    refresh_task = asyncio.create_task(_refresh(process, directory))
+    try:
+        yield environment
+    finally:
+        refresh_task.cancel()
+        await asyncio.gather(refresh_task, return_exceptions=True)
+
+
+async def _refresh(process: Process, directory: Path) -> None:
+    while True:
+        await process.clock.sleep(REFRESH_S)
+        try:
+            _copy_settings(process, directory)
+        except errors.SixfoldError as error:
+            _log.warning("a released function keeps its old settings", action="serverless.settings", reason=str(error))
+
+
+def _copy_settings(process: Process, directory: Path) -> dict[str, str]:
+    settings = bus.read_variables(process.bus_url, process.data_dir)
+    for suffix in registry_settings.VARIABLES:
+        name = registry_settings.PREFIX + suffix
+        if value := os.environ.get(name, "").strip():
+            settings[name] = value
+    environment = {}
+    for name, value in settings.items():
+        if name.endswith("_FILE"):
+            environment[name] = _store(directory / name, _read(name, Path(value)))
+        elif name.endswith(_SECRETS):
+            environment[f"{name}_FILE"] = _store(directory / f"{name}_FILE", value.encode())
+        else:
+            environment[name] = value
+    return environment
+
+
+def _read(name: str, path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise errors.UsageError(f"{name}: cannot read {path}: {error.strerror}") from error
+
+
+def _store(path: Path, content: bytes) -> str:
+    if not path.exists() or path.read_bytes() != content:
+        private_files.replace(path, content)
+    return str(path)
