@@ -25,3 +25,11 @@ class ServerlessStatusChanged(Event, topic="serverless.status", key="entry"):
     """The entry as JSON; empty if it was deleted."""
     previous: str = ""
     """The entry before this change; empty if it is new."""
+
+
+class ReleaseRequested(Event, topic="serverless.releases", key="release_id", type="serverless.release.requested"):
+    """A release or a rollback was requested. It starts a run of the workflow `serverless.release`."""
+
+    release_id: str
+    plan: str
+    """What to release and how, as JSON."""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from sixfold_functions.catalog import Change
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, RELEASES, VERSIONS, Catalog, format_key
-from sixfold_functions.serverless.model import Alias, Application, Canary, Release, Version
+from sixfold_functions.serverless.model import LIVE, Alias, Application, Canary, Release, Version
 
 PREVIOUS_VERSIONS_MAX = 10
 """How many versions an alias can go back."""
@@ -42,6 +42,18 @@ def list_releases(catalog: Catalog, application: str) -> list[Release]:
     """Returns the releases and rollbacks of an application, newest first."""
     releases = [release for release in catalog[RELEASES].values() if release.application == application]
     return sorted(releases, key=lambda release: release.started_at_ms)[::-1]
+
+
+def map_functions(catalog: Catalog) -> dict[str, str]:
+    """Returns the application of each function that a live version declares."""
+    versions = [
+        catalog.get_version(name, alias.number)
+        for name in catalog[APPLICATIONS]
+        if (alias := catalog.get_alias(name, LIVE))
+    ]
+    return {
+        declaration.name: version.application for version in versions if version for declaration in version.declarations
+    }
 
 
 def has_same_content(first: Version, second: Version) -> bool:
@@ -113,7 +125,13 @@ def delete_history(catalog: Catalog, application: str) -> list[Change]:
         if alias.canary is not None:
             needed.add(alias.canary.number)
     numbers = [version.number for version in versions if version.number not in needed]
-    finished = [release for release in list_releases(catalog, application) if release.finished_at_ms is not None]
+    releases = list_releases(catalog, application)
+    if application not in catalog[APPLICATIONS]:  # all names without an application share one limit
+        releases = [
+            release for release in catalog[RELEASES].values() if release.application not in catalog[APPLICATIONS]
+        ]
+        releases.sort(key=lambda release: -release.started_at_ms)
+    finished = [release for release in releases if release.finished_at_ms is not None]
     return [
         *(VERSIONS.delete(format_key(application, number)) for number in numbers),
         *(RELEASES.delete(release.id) for release in finished[RELEASES_MAX:]),

@@ -30,6 +30,8 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
     """The highest number that a version has had. Numbers are never used twice."""
     tags: dict[str, str] = {}
     reserved_concurrency: int | None = None
+    source: str = ""
+    """Where its last release came from: the path of a file, or a pipeline."""
 
 
 class Code(msgspec.Struct, frozen=True, kw_only=True):
@@ -129,6 +131,10 @@ class ReleaseState(enum.StrEnum):
     REJECTED = "rejected"
     """A check failed, and nothing has changed."""
     ROLLED_BACK = "rolled_back"
+    UNCHANGED = "unchanged"
+    """The live version already has this code and configuration."""
+    CHECKED = "checked"
+    """Only the checks were requested, and they have passed."""
 
 
 class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -182,6 +188,12 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     """Why it was rejected or rolled back."""
     redriven: int = 0
     finished_at_ms: int | None = None
+    decision: Literal["", "promote", "abort"] = ""
+    """What a user has requested while it was open. The workflow carries it out."""
+
+    @property
+    def has_failed(self) -> bool:
+        return self.state in (ReleaseState.REJECTED, ReleaseState.ROLLED_BACK)
 
 
 class Sleep(msgspec.Struct, frozen=True, kw_only=True):

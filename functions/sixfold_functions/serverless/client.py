@@ -1,0 +1,398 @@
+"""Starts, ends and describes the releases of applications, for commands, routes, pipelines and the dashboard.
+
+A function that takes an `iam.ApiCall` checks the caller's permission for Lambda's action, and audits each change. It
+raises AwsError if the call is denied, UnknownNameError, ConflictError, or another UsageError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import AsyncIterator
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.gateway.aws import account
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.publisher import Publisher
+from sixfold.waits import Wait
+from sixfold_events.types.serverless import ReleaseRequested
+from sixfold_functions.iam import client as iam
+from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.model import (
+    LATEST,
+    LIVE,
+    Alias,
+    Application,
+    Configuration,
+    FunctionStatus,
+    Release,
+    ReleaseState,
+    Version,
+)
+from sixfold_functions.serverless.release import plan as plans
+from sixfold_functions.serverless.release.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
+from sixfold_functions.serverless.release.summary import summarize
+
+__all__ = [
+    "ConflictError",
+    "Description",
+    "Options",
+    "Release",
+    "abort",
+    "delete_application",
+    "derive_name",
+    "describe",
+    "follow",
+    "format_arn",
+    "list_applications",
+    "parse_duration_s",
+    "promote",
+    "read_release",
+    "start_release",
+    "start_rollback",
+    "summarize",
+    "wait",
+]
+
+_POLL_INTERVAL_S = 0.1
+
+
+class Description(msgspec.Struct, frozen=True, kw_only=True):
+    """An application with all that belongs to it. Versions and releases are newest first."""
+
+    application: Application
+    aliases: list[Alias]
+    versions: list[Version]
+    """Without their encrypted variables."""
+    releases: list[Release]
+    functions: list[FunctionStatus]
+
+
+def format_arn(name: str) -> str:
+    """Returns the ARN by which policies refer to an application."""
+    return f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
+
+
+async def start_release(
+    call: iam.ApiCall,
+    name: str,
+    archive: bytes,
+    options: Options,
+    *,
+    source: str = "",
+    is_default_name: bool = False,
+    release_id: str = "",
+) -> Release:
+    """Starts the release of a ZIP archive as the application `name`, and returns its first state.
+
+    `source` says where the code comes from. With `is_default_name`, an application from another source is not replaced.
+    A repeated call with the same `release_id` starts nothing. A new application needs lambda:CreateFunction. Another one
+    needs lambda:UpdateFunctionCode, and lambda:UpdateFunctionConfiguration for settings. A role needs iam:PassRole.
+    """
+    from sixfold_functions.serverless.build.objects import store_code  # most processes never release
+
+    plans.check_name(name)
+    options.validate()
+    process = call.process
+    catalog = await STORE.read(process)
+    if release_id in catalog[RELEASES]:
+        return catalog[RELEASES][release_id]
+    application, previous = catalog[APPLICATIONS].get(name), catalog.get_alias(name, LIVE)
+    live = catalog.get_version(name, previous.number) if previous else None
+    await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
+    if application and options.has_settings:
+        await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
+    async with _audit_rejection(call, name):
+        if application is not None:
+            _require_module(application)
+        if application and live and is_default_name and application.source != source:
+            raise errors.UsageError(
+                f"the application {name} was released from {application.source or 'another place'}, not from {source}. "
+                f"To replace it, name it (`--name {name}`, or `application: {name}` in a pipeline); or choose another name"
+            )
+        await _require_idle(process, name)
+        application_id = application.id if application else uuid.uuid4().hex
+        configuration = await _configure(call, application_id, live, options)
+        release = _create_release(call, name, previous, release_id)
+        candidate = Version(
+            id=uuid.uuid4().hex,
+            application=name,
+            application_id=application_id,
+            number=LATEST,
+            code=await store_code(process, application_id, archive, options.entry_point),
+            configuration=configuration,
+            created_at_ms=release.started_at_ms,
+            created_by=release.started_by,
+        )
+        plan = Plan(
+            release=release,
+            candidate=candidate,
+            previous=previous,
+            source=source,
+            checks="only" if options.check_only else "first",
+            canary_s=options.canary_s,
+            canary_partitions=options.canary_partitions,
+        )
+        return await _start(call, plan)
+
+
+async def _configure(call: iam.ApiCall, application_id: str, live: Version | None, options: Options) -> Configuration:
+    """Returns the live version's configuration with the changes in `options`."""
+    from sixfold_functions.serverless.isolation.role import resolve_role
+    from sixfold_functions.serverless.isolation.variables import decrypt_variables, encrypt_variables
+
+    configuration = live.configuration if live else Configuration()
+    if options.memory_mb is not None:
+        configuration = replace(configuration, memory_mb=options.memory_mb)
+    if options.role is not None:
+        role_arn, role_id = await resolve_role(call.process, call, options.role) if options.role else ("", "")
+        configuration = replace(configuration, role_arn=role_arn, role_id=role_id)
+    if not options.variables and not options.unset_variables:
+        return configuration
+    current = await decrypt_variables(call.process, live) if live else {}
+    variables = {name: value for name, value in current.items() if name not in options.unset_variables}
+    variables.update(options.variables)
+    if variables == current:  # each encryption gives other bytes, which would count as a change
+        return configuration
+    encrypted = await encrypt_variables(call.process, application_id, variables) if variables else b""
+    return replace(configuration, variable_names=tuple(sorted(variables)), encrypted_variables=encrypted)
+
+
+async def start_rollback(call: iam.ApiCall, name: str, *, number: int | None = None, force: bool = False) -> Release:
+    """Returns the application `name`, or the one with the function `name`, to the version before, or to `number`.
+
+    Without `number`, an open release is aborted and returned instead. `force` skips the checks. Needs lambda:UpdateAlias.
+    """
+    catalog = await STORE.read(call.process)
+    name = _resolve_name(catalog, name)
+    await _authorize(call, catalog, name, "UpdateAlias")
+    async with _audit_rejection(call, name):
+        await _close_abandoned_release(call.process, name)
+        catalog = await STORE.read(call.process)
+        running = plans.find_open_release(catalog, name)
+        if running is not None and not running.is_rollback and number is None:
+            await call.record(details={"release": running.id}, resource=format_arn(name))
+            return await abort(call.process, running.id, f"{_format_caller(call)} requested a rollback")
+        plans.require_no_open_release(catalog, name)
+        _require_module(_get_application(catalog, name))
+        previous = catalog.get_alias(name, LIVE)
+        candidate = _select_rollback_target(catalog, name, previous, number)
+        release = replace(_create_release(call, name, previous), is_rollback=True)
+        plan = Plan(release=release, candidate=candidate, previous=previous, checks="skip" if force else "first")
+        return await _start(call, plan)
+
+
+def _select_rollback_target(catalog: Catalog, name: str, alias: Alias | None, number: int | None) -> Version:
+    if number is None and alias is not None and alias.canary is not None:
+        number = alias.number  # the canary of a run that was terminated
+    elif number is None:
+        if alias is None or not alias.previous_numbers:
+            raise errors.UsageError(f"{name} has no earlier version to return to; see `sixfold versions {name}`")
+        number = alias.previous_numbers[0]
+    elif alias is not None and (alias.number, alias.canary) == (number, None):
+        raise errors.UsageError(f"version {number} of {name} is live already; see `sixfold versions {name}`")
+    version = catalog.get_version(name, number)
+    if version is None:
+        numbers = ", ".join(str(version.number) for version in changes.list_versions(catalog, name))
+        raise errors.UnknownNameError(f"{name} has no version {number}; expected one of {numbers}")
+    return version
+
+
+async def abort(process: Process, release_id: str, reason: str) -> Release:
+    """Makes a release undo its changes, unless it has ended or is doing so. The caller checks the permission."""
+    async with STORE.lock(process) as catalog:
+        release = _get_release(catalog, release_id)
+        if release.finished_at_ms is None and release.decision != "abort" and not release.reason:
+            release = replace(release, decision="abort", reason=reason)
+            await STORE.write(process, RELEASES.put(release.id, release))
+        return release
+
+
+async def promote(call: iam.ApiCall, name: str) -> Release:
+    """Ends the canary of an application early, so that its version gets all partitions. Needs lambda:UpdateAlias."""
+    catalog = await STORE.read(call.process)
+    name = _resolve_name(catalog, name)
+    await _authorize(call, catalog, name, "UpdateAlias")
+    async with _audit_rejection(call, name), STORE.lock(call.process) as catalog:
+        release = plans.find_open_release(catalog, _get_application(catalog, name).name)
+        if release is None or release.state is not ReleaseState.CANARY or release.decision == "abort":
+            raise errors.UsageError(f"expected a running canary of {name}, found none; see `sixfold versions {name}`")
+        await call.record(details={"release": release.id}, resource=format_arn(name))
+        release = replace(release, decision="promote")
+        await STORE.write(call.process, RELEASES.put(release.id, release))
+        return release
+
+
+async def delete_application(call: iam.ApiCall, name: str) -> None:
+    """Deletes an application and its versions; its topics, offsets and tables stay. Needs lambda:DeleteFunction."""
+    await _authorize(call, await STORE.read(call.process), name, "DeleteFunction")
+    async with _audit_rejection(call, name):
+        await _close_abandoned_release(call.process, name)
+        async with STORE.lock(call.process) as catalog:
+            _require_module(_get_application(catalog, name))
+            plans.require_no_open_release(catalog, name)
+            await call.record(resource=format_arn(name))
+            await STORE.write(call.process, *changes.delete_application(catalog, name))
+
+
+async def describe(call: iam.ApiCall, name: str) -> Description:
+    """Describes the application `name`, or the one with the function `name`. Needs lambda:GetFunction."""
+    catalog = await STORE.read(call.process)
+    name = _resolve_name(catalog, name)
+    await _authorize(call, catalog, name, "GetFunction")
+    return await _describe(call.process, catalog, _get_application(catalog, name))
+
+
+async def list_applications(call: iam.ApiCall) -> list[Description]:
+    """Describes the applications for which the caller has lambda:GetFunction, by name."""
+    catalog = await STORE.read(call.process)
+    return [
+        await _describe(call.process, catalog, application)
+        for name, application in sorted(catalog[APPLICATIONS].items())
+        if await call.is_allowed(format_arn(name), action="lambda:GetFunction", tags=application.tags)
+    ]
+
+
+async def _describe(process: Process, catalog: Catalog, application: Application) -> Description:
+    statuses = (await STATUS.read(process, age_s_max=_POLL_INTERVAL_S))[FUNCTIONS]
+    versions = changes.list_versions(catalog, application.name)
+    return Description(
+        application=application,
+        aliases=changes.list_aliases(catalog, application.name),
+        versions=[
+            replace(version, configuration=replace(version.configuration, encrypted_variables=b""))
+            for version in reversed(versions)
+        ],
+        releases=changes.list_releases(catalog, application.name),
+        functions=[status for _, status in sorted(statuses.items()) if status.application == application.name],
+    )
+
+
+async def read_release(process: Process, release_id: str) -> Release | None:
+    """Returns the current state of a release; None if it is unknown. The caller checks the permission."""
+    return (await STORE.read(process))[RELEASES].get(release_id)
+
+
+async def follow(process: Process, release_id: str) -> AsyncIterator[Release]:
+    """Yields the state of a release after each change, until it has ended. Raises UnknownNameError."""
+    last: Release | None = None
+    while last is None or last.finished_at_ms is None:
+        release = _get_release(await STORE.read(process), release_id)
+        if release != last:
+            last = release
+            yield release
+        else:
+            await process.clock.sleep(_POLL_INTERVAL_S)
+
+
+async def wait(process: Process, release_id: str) -> Release:
+    """Waits until a release has ended, without a time limit, and returns its last state."""
+    with Wait("waiting for the release", needs="functions"):
+        states = [release async for release in follow(process, release_id)]
+    return states[-1]
+
+
+async def _start(call: iam.ApiCall, plan: Plan) -> Release:
+    """Starts the workflow. If this process dies between the two writes, the workflow stores the first state."""
+    process, release = call.process, plan.release
+    async with STORE.lock(process) as catalog:
+        if release.id in catalog[RELEASES]:
+            return catalog[RELEASES][release.id]
+        plans.require_current(catalog, plan)
+        configuration = plan.candidate.configuration
+        details = {
+            "release": release.id,
+            "codeSha256": plan.candidate.code.digest,
+            "role": configuration.role_arn,
+            "variableNames": ",".join(configuration.variable_names),
+            "checks": plan.checks,
+        }
+        await call.record(details=details, resource=format_arn(release.application))
+        publisher = Publisher(process.require_bus(), source="/serverless", clock=process.clock)
+        await publisher.publish(ReleaseRequested(release_id=release.id, plan=msgspec.json.encode(plan).decode()))
+        await STORE.write(process, RELEASES.put(release.id, release))
+    return release
+
+
+def _create_release(call: iam.ApiCall, name: str, previous: Alias | None, release_id: str = "") -> Release:
+    return Release(
+        id=release_id or uuid.uuid4().hex,
+        application=name,
+        state=ReleaseState.CHECKING,
+        started_at_ms=clocks.now_ms(call.process.clock),
+        started_by=_format_caller(call),
+        previous_number=previous.number if previous else None,
+    )
+
+
+def _format_caller(call: iam.ApiCall) -> str:
+    return call.session.name if call.session.kind == iam.ROOT else iam.format_session_arn(call.session)
+
+
+async def _require_idle(process: Process, name: str) -> None:
+    await _close_abandoned_release(process, name)
+    plans.require_no_open_release(await STORE.read(process), name)
+
+
+async def _close_abandoned_release(process: Process, name: str) -> None:
+    """Ends an open release whose run was terminated, because it would block the application for ever."""
+    from sixfold.workflows.store import RunReader
+
+    release = plans.find_open_release(await STORE.read(process), name)
+    if release is None:
+        return
+    run = await RunReader(process.require_bus(), process.clock, plans.WORKFLOW).read_info(release.id)
+    if run is None or not run.has_ended:
+        return
+    async with STORE.lock(process) as catalog:
+        release = _get_release(catalog, release.id)
+        if release.finished_at_ms is None:
+            reason = f"its run has ended as {run.status}, so nothing was undone"
+            now_ms = clocks.now_ms(process.clock)
+            release = replace(release, state=ReleaseState.REJECTED, reason=reason, finished_at_ms=now_ms)
+            await STORE.write(process, RELEASES.put(release.id, release))
+
+
+async def _authorize(call: iam.ApiCall, catalog: Catalog, name: str, action: str) -> None:
+    application = catalog[APPLICATIONS].get(name)
+    await call.authorize(format_arn(name), action=f"lambda:{action}", tags=application.tags if application else {})
+
+
+@contextlib.asynccontextmanager
+async def _audit_rejection(call: iam.ApiCall, name: str) -> AsyncIterator[None]:
+    try:
+        yield
+    except errors.UsageError as error:
+        code = "ResourceConflictException" if isinstance(error, ConflictError) else "InvalidParameterValueException"
+        await call.record(AwsError(code, str(error)), resource=format_arn(name))
+        raise
+
+
+def _resolve_name(catalog: Catalog, name: str) -> str:
+    """Returns the name of the application whose live version has the function `name`, unless `name` is an application."""
+    return name if name in catalog[APPLICATIONS] else changes.map_functions(catalog).get(name, name)
+
+
+def _get_application(catalog: Catalog, name: str) -> Application:
+    if name not in catalog[APPLICATIONS]:
+        raise errors.unknown_name_error("application", name[:100], (), "`sixfold versions` lists the applications")
+    return catalog[APPLICATIONS][name]
+
+
+def _get_release(catalog: Catalog, release_id: str) -> Release:
+    if release_id not in catalog[RELEASES]:
+        raise errors.UnknownNameError(f"there is no release {release_id[:100]}; its application may have been deleted")
+    return catalog[RELEASES][release_id]
+
+
+def _require_module(application: Application) -> None:
+    if application.kind != "module":
+        raise errors.UsageError(
+            f"{application.name} was created through Lambda's API; change it with `aws lambda`, or choose another name"
+        )

@@ -1,0 +1,1 @@
+"""Releases and rollbacks: their plan, their workflow, their routes and their commands."""
