@@ -15,8 +15,9 @@ Durability. When `publish` returns, the records are durable: fsynced (embedded),
 during the call. If only some records were stored then, it raises `PartialWriteError`. Internal retries never store a
 record twice. A record that the bus rejects does not affect other calls. A call has no time limit while it advances.
 
-Groups. Each partition of a group's topics belongs to one member at a time. When a member joins, leaves or dies, the
-group rebalances. `Listener.on_revoked` finishes before another member gets the partition. `on_lost` reports that the
+Groups. All partitions with the same number belong to at most one member at a time; `assignment.py` has the rule. When
+a member joins, leaves or dies, the group rebalances.
+`Listener.on_revoked` finishes before another member gets the partition. `on_lost` reports that the
 partition is already gone. A consumer starts at the group's committed offset, or at `start` if there is none. If the
 committed offset is beyond the end, it starts at the first record.
 
@@ -666,8 +667,12 @@ class Bus(Protocol):
         revoke_timeout_s: float = 30.0,
         standby: bool = False,
         tables: Collection[str] | None = None,
+        placement: Placement = ANY_PARTITION,
     ) -> Consumer:
         """Creates a member of `group`. `member` is a stable name for static membership.
+
+        `placement` limits the partitions that the member gets. A static member may return with another placement or
+        other topics; the group then rebalances.
 
         With `standby`, the member also replicates, in the background, the state of partitions that other members own.
         After a rebalance, it then reads only the latest changes. The results are the same. On the embedded bus,

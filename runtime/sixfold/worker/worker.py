@@ -214,6 +214,7 @@ class Worker:
             revoke_timeout_s=settings.revoke_s,
             standby=function.standby,
             tables=(*function.tables, *INTERNAL_TABLES),  # also timers that an earlier version of its code has set
+            placement=settings.placement,
         )
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
         self._committer = Committer(

@@ -11,6 +11,7 @@ from typing import Self
 from sixfold import clock as clocks
 from sixfold.bus import changes, validation
 from sixfold.bus.base import (
+    ANY_PARTITION,
     EARLIEST,
     LATEST,
     BusUnavailableError,
@@ -20,6 +21,7 @@ from sixfold.bus.base import (
     NewRecord,
     Offsets,
     PartitionDescription,
+    Placement,
     Position,
     Start,
     TopicDescription,
@@ -259,6 +261,7 @@ class EmbeddedBus:
         revoke_timeout_s: float = 30.0,
         standby: bool = False,  # without effect: all members use the same log
         tables: Collection[str] | None = None,  # without effect: nothing is restored
+        placement: Placement = ANY_PARTITION,
     ) -> Consumer:
         return GroupConsumer(
             self._topic_cache,
@@ -270,6 +273,7 @@ class EmbeddedBus:
             listener=listener,
             member=member,
             revoke_timeout_s=revoke_timeout_s,
+            placement=placement,
         )
 
     def assign(

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from sixfold import errors
-from sixfold.bus.base import BusUnavailableError, FencedError, Listener, Start, TopicPartition
+from sixfold.bus.base import BusUnavailableError, FencedError, Listener, Placement, Start, TopicPartition
 from sixfold.bus.embedded import Settings, connection, consumer, protocol
 from sixfold.bus.embedded.client import TopicCache
 from sixfold.bus.embedded.connection import BrokerConnection
@@ -34,6 +34,7 @@ class GroupConsumer(consumer.BaseConsumer):
         listener: Listener | None,
         member: str | None,
         revoke_timeout_s: float,
+        placement: Placement,
     ) -> None:
         super().__init__(topic_cache, broker_connection, settings, group=group)
         self._name = group
@@ -42,6 +43,7 @@ class GroupConsumer(consumer.BaseConsumer):
         self._listener = listener
         self._member = member
         self._revoke_timeout_s = revoke_timeout_s
+        self._placement = placement
         self._owned: dict[TopicPartition, consumer.PartitionBuffer] = {}
         """Partitions that this member owns, as far as it knows, including those being assigned or revoked."""
         self._last_commits: dict[int, tuple[int, int, int] | None] = {}
@@ -99,6 +101,7 @@ class GroupConsumer(consumer.BaseConsumer):
                 revoke_timeout_s=self._revoke_timeout_s,
                 claims={buffer.id: self._last_commits[buffer.id] for buffer in self._owned.values()},
                 producer=self._connection.producer,
+                placement=self._placement,
             )
         )
 

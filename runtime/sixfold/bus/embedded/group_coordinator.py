@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -15,120 +14,12 @@ import apsw
 
 from sixfold import errors
 from sixfold.bus import validation
+from sixfold.bus.assignment import Subscription, assign_numbers
 from sixfold.bus.base import EARLIEST, LATEST
 from sixfold.bus.embedded import protocol
 from sixfold.bus.embedded.metadata import GroupOffsets, TopicCatalog
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store
-
-# Assignment of partitions to members. Free of I/O.
-# Partitions with the same number go to the same member, for all topics with the same subscribers. The reason is that a
-# function's tables belong to a partition number and have a single writer. Such a share is assigned and moved as a unit.
-# The assignment is sticky and balanced. Members keep their shares, and free shares go to the least loaded member. Then
-# the fewest possible shares move until the members' counts are as even as possible. Members may subscribe to different
-# topics; the shares of the same subscribers are also spread evenly.
-
-Members = frozenset[int]
-Share = tuple[Members, int]
-"""Partitions that are assigned as a unit: those with the same number, of all topics with the same subscribers. Consists
-of the subscribers and the number."""
-
-
-def assign(
-    members: Mapping[int, frozenset[str]],
-    partitions: Mapping[str, Sequence[int]],
-    current: Mapping[int, int],
-) -> dict[int, int]:
-    """Distributes partitions evenly over the members of a consumer group. Returns the member for each partition id.
-
-    `members` has the topics of each member, in the order of joining. `partitions` has the partition ids by topic, in
-    the order of their numbers. `current` has the present owner by partition. Partitions of topics without a subscriber
-    are omitted.
-    """
-    shares = group_into_shares(members, partitions)
-    shares_by_member: dict[int, set[Share]] = {member: set() for member in members}
-    spread: Counter[tuple[int, Members]] = Counter()
-    unowned: list[Share] = []
-
-    def add_share(share: Share, member: int) -> None:
-        shares_by_member[member].add(share)
-        spread[member, share[0]] += 1
-
-    for share, ids in shares.items():
-        current_owner = _select_current_owner(share, ids, current)
-        if current_owner is None:
-            unowned.append(share)
-        else:
-            add_share(share, current_owner)
-    for share in unowned:
-        eligible_members = [member for member in members if member in share[0]]
-        add_share(
-            share, min(eligible_members, key=lambda member: (len(shares_by_member[member]), spread[member, share[0]]))
-        )
-    while move := _find_next_move(shares_by_member, spread):
-        share, source, target = move
-        shares_by_member[source].remove(share)
-        spread[source, share[0]] -= 1
-        add_share(share, target)
-    return {
-        partition: member
-        for member, member_shares in shares_by_member.items()
-        for share in member_shares
-        for partition in shares[share]
-    }
-
-
-def group_into_shares(
-    members: Mapping[int, frozenset[str]], partitions: Mapping[str, Sequence[int]]
-) -> dict[Share, list[int]]:
-    """Groups the partition ids into shares. A share is always assigned to one member as a whole.
-
-    It consists of the partitions with the same number, of all topics that have the same subscribers.
-    """
-    shares: dict[Share, list[int]] = {}
-    for topic, ids in partitions.items():
-        subscribers = frozenset(member for member, topics in members.items() if topic in topics)
-        for index, partition in enumerate(ids if subscribers else ()):
-            shares.setdefault((subscribers, index), []).append(partition)
-    return shares
-
-
-def _select_current_owner(share: Share, ids: Sequence[int], current: Mapping[int, int]) -> int | None:
-    """Selects the group member that keeps `share`, a set of partitions that are assigned together.
-
-    `ids` are these partitions, and `current` maps each partition to its owner. The subscribed member that owns most of
-    them is selected; in a tie, the one with the lowest number. Returns None if no subscribed member owns any.
-    """
-    counts = Counter(current[partition] for partition in ids if current.get(partition) in share[0])
-    return min(counts, key=lambda member: (-counts[member], member), default=None)
-
-
-def _find_next_move(
-    shares_by_member: Mapping[int, set[Share]], spread: Mapping[tuple[int, Members], int]
-) -> tuple[Share, int, int] | None:
-    """Returns the next move that balances a consumer group, as (share, present member, new member).
-
-    A share is a set of partitions that are always assigned together. Returns None if no move spreads the shares more
-    evenly over the members.
-    """
-    by_load = sorted(shares_by_member, key=lambda member: len(shares_by_member[member]))
-    for source in reversed(by_load):
-        for target in by_load:
-            if len(shares_by_member[source]) - len(shares_by_member[target]) < 2:
-                break
-            movable = [share for share in shares_by_member[source] if target in share[0]]
-            if movable:
-                groups = {share[0] for share in movable}
-                group = max(
-                    groups, key=lambda members: (spread[source, members] - spread[target, members], sorted(members))
-                )
-                return (
-                    max((share for share in movable if share[0] == group), key=lambda candidate: candidate[1]),
-                    source,
-                    target,
-                )
-    return None
-
 
 # Ownership of a group's partitions, and how they move between members. Free of I/O.
 # Each partition has these states. The methods return the actions to send to members.
@@ -161,7 +52,7 @@ class Group:
     """The members of one consumer group, and which member owns which partition. Member numbers are never reused."""
 
     def __init__(self) -> None:
-        self.members: dict[int, frozenset[str]] = {}
+        self.members: dict[int, Subscription] = {}
         self._owner: dict[int, int] = {}
         self._revoking: dict[int, int] = {}
         self._serial = 0
@@ -174,25 +65,25 @@ class Group:
         """Returns the ids of the partitions that the group member `member` owns."""
         return [partition for partition, owner in self._owner.items() if owner == member]
 
-    def join(self, member: int, topics: frozenset[str], claims: Iterable[int] = ()) -> list[int]:
+    def join(self, member: int, subscription: Subscription, claims: Iterable[int] = ()) -> list[int]:
         """Adds a member to the consumer group. Returns the partitions of `claims` that it may keep.
 
         `claims` are the partitions that the member had before another process became the broker. It keeps those that no
         other member owns.
         """
-        self.members[member] = topics
+        self.members[member] = subscription
         retained = [partition for partition in claims if partition not in self._owner]
         self._owner.update(dict.fromkeys(retained, member))
         return retained
 
-    def replace(self, old: int, new: int, topics: frozenset[str]) -> list[int]:
+    def replace(self, old: int, new: int, subscription: Subscription) -> list[int]:
         """Replaces the group member `old` with `new`: the same consumer, which has reconnected under its fixed name.
 
         Returns the partitions that `old` had. They are free now, and the caller assigns them to `new`.
         """
         inherited = self.get_owned_partitions(old)
         self.leave(old)
-        self.members[new] = topics
+        self.members[new] = subscription
         return inherited
 
     def leave(self, member: int) -> None:
@@ -238,19 +129,22 @@ class Group:
         actions = [RebalanceAction(ActionKind.LOSE, member, tuple(ids)) for member, ids in lost.items()]
         if not can_assign:
             return actions
-        target = assign(self.members, partitions, {**(prefer or {}), **self._owner})
+        numbers = {partition: number for ids in partitions.values() for number, partition in enumerate(ids)}
+        target = self._assign(partitions, numbers, {**(prefer or {}), **self._owner})
         self._serial += 1
-        grants: dict[int, list[int]] = {}
         revokes: dict[int, list[int]] = {}
-        blocked = self._find_blocked(partitions, target)
+        blocked = set()  # a number has one owner, so it moves only after all its partitions were released
+        for partition, owner in self._owner.items():
+            if target.get(partition) != owner:
+                blocked.add(numbers[partition])
+                if partition not in self._revoking:
+                    self._revoking[partition] = self._serial
+                    revokes.setdefault(owner, []).append(partition)
+        grants: dict[int, list[int]] = {}
         for partition, member in target.items():
-            owner_now = self._owner.get(partition)
-            if owner_now is None and partition not in blocked:
+            if partition not in self._owner and numbers[partition] not in blocked:
                 self._owner[partition] = member
                 grants.setdefault(member, []).append(partition)
-            elif owner_now not in (None, member) and partition not in self._revoking:
-                self._revoking[partition] = self._serial
-                revokes.setdefault(self._owner[partition], []).append(partition)
         actions += [
             RebalanceAction(ActionKind.REVOKE, member, tuple(sorted(ids)), self._serial)
             for member, ids in revokes.items()
@@ -258,16 +152,20 @@ class Group:
         actions += [RebalanceAction(ActionKind.GRANT, member, tuple(sorted(ids))) for member, ids in grants.items()]
         return actions
 
-    def _find_blocked(self, partitions: Mapping[str, Sequence[int]], target: Mapping[int, int]) -> set[int]:
-        """Returns the partitions that cannot move to their new member yet. `target` maps each partition to that member.
-
-        The partitions of a share (see `group_into_shares`) move together, so they wait until all of them were released.
-        """
+    def _assign(
+        self, partitions: Mapping[str, Sequence[int]], numbers: Mapping[int, int], owners: Mapping[int, int]
+    ) -> dict[int, int]:
+        """Returns the member that should own each partition. `numbers` and `owners` are by partition id, too."""
+        members = assign_numbers(
+            self.members,
+            {topic: len(ids) for topic, ids in partitions.items()},
+            {numbers[partition]: owner for partition, owner in owners.items() if partition in numbers},
+        )
         return {
-            partition
-            for ids in group_into_shares(self.members, partitions).values()
-            if any(self._owner.get(partition_id) not in (None, target[partition_id]) for partition_id in ids)
-            for partition in ids
+            partition: members[number]
+            for topic, ids in partitions.items()
+            for number, partition in enumerate(ids)
+            if number in members and topic in self.members[members[number]].topics
         }
 
 
@@ -367,12 +265,11 @@ class Coordinator:
         group = self._groups.setdefault(join.group, Group())
         member = _Member(session, join, self._next_number, set(join.claims))
         self._next_number += 1
+        subscription = Subscription(frozenset(join.topics), join.placement)
         prefer: dict[int, int] = {}
         previous_member = self._find_static_member(join)
         if previous_member is not None:
-            prefer = dict.fromkeys(
-                group.replace(previous_member.number, member.number, frozenset(join.topics)), member.number
-            )
+            prefer = dict.fromkeys(group.replace(previous_member.number, member.number, subscription), member.number)
             self._forget(previous_member)
             if previous_member.number not in self._disconnected:
                 previous_member.session.push(
@@ -380,7 +277,7 @@ class Coordinator:
                 )
             self._disconnected.discard(previous_member.number)
         claims = [partition for partition in join.claims if self._is_current(join, partition)]
-        retained = group.join(member.number, frozenset(join.topics), claims)
+        retained = group.join(member.number, subscription, claims)
         member.rejected.difference_update(retained)
         self._members[member.number] = self._by_consumer[session.number, join.consumer] = member
         session.push(protocol.Joined(consumer=join.consumer, assigned=retained))
@@ -464,7 +361,7 @@ class Coordinator:
             if not group.members:
                 del self._groups[name]
                 continue
-            subscribed_topics = frozenset().union(*group.members.values())
+            subscribed_topics = {topic for subscription in group.members.values() for topic in subscription.topics}
             topics = self._catalog.topics
             partitions = {topic: topics[topic].partitions for topic in sorted(subscribed_topics) if topic in topics}
             for action in group.rebalance(partitions, prefer, can_assign=not self._in_grace_period):

@@ -18,10 +18,12 @@ import msgspec
 from sixfold import errors, platform
 from sixfold.bus import changes
 from sixfold.bus.base import (
+    ANY_PARTITION,
     BusError,
     BusUnavailableError,
     DiskFullError,
     FencedError,
+    Placement,
     RecordTooLargeError,
     TopicConflictError,
     TopicSpec,
@@ -113,7 +115,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 12
+VERSION = 13
 """Version of this protocol. Both ends must use the same."""
 
 
@@ -294,6 +296,7 @@ class Join(_Message, tag=12, kw_only=True):
     claims: dict[int, tuple[int, int, int] | None]
     producer: int = 0
     """Identifies the member's own commits."""
+    placement: Placement = ANY_PARTITION
 
 
 class Leave(_Message, tag=13, kw_only=True):

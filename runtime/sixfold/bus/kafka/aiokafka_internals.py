@@ -27,7 +27,7 @@ from aiokafka.producer.message_accumulator import BatchBuilder, MessageBatch
 from aiokafka.producer.transaction_manager import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, PidAndEpoch
 from aiokafka.protocol.api import Request, Response
 from aiokafka.protocol.fetch import FetchRequest
-from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest
+from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
@@ -530,6 +530,21 @@ def rejoin_with_member_id(consumer: AIOKafkaConsumer) -> None:
         return response
 
     coordinator._send_req = send_with_member_id
+
+
+def check_assignments(consumer: AIOKafkaConsumer, is_accepted: Callable[[bytes], bool]) -> None:
+    """Makes the consumer join again, instead of using an encoded assignment for which `is_accepted` returns False."""
+    coordinator = consumer._coordinator
+    send = coordinator._send_req
+
+    async def send_and_check(request: Request) -> Response:
+        response = await send(request)
+        is_assignment = isinstance(request, SyncGroupRequest) and response.error_code == kafka.NoError.errno
+        if is_assignment and not is_accepted(response.member_assignment):
+            response.error_code = kafka.RebalanceInProgressError.errno
+        return response
+
+    coordinator._send_req = send_and_check
 
 
 SendHeartbeat = Callable[[], Awaitable[bool]]

@@ -10,6 +10,7 @@ from typing import Self
 from sixfold import clock as clocks
 from sixfold.bus import changelog_topics, validation
 from sixfold.bus.base import (
+    ANY_PARTITION,
     EARLIEST,
     BusUnavailableError,
     Channel,
@@ -17,6 +18,7 @@ from sixfold.bus.base import (
     Listener,
     NewRecord,
     Offsets,
+    Placement,
     Position,
     Start,
     TopicDescription,
@@ -241,6 +243,7 @@ class KafkaBus:
         revoke_timeout_s: float = 30.0,
         standby: bool = False,
         tables: Collection[str] | None = None,
+        placement: Placement = ANY_PARTITION,
     ) -> Consumer:
         return consumer.KafkaConsumer(
             self.build_context(),
@@ -252,6 +255,7 @@ class KafkaBus:
             revoke_timeout_s=revoke_timeout_s,
             standby=standby,
             tables=tables,
+            placement=placement,
         )
 
     def assign(

@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
 import structlog
 from aiokafka import AIOKafkaConsumer
 from aiokafka import errors as kafka
-from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
 
 from sixfold import errors
 from sixfold.bus import validation
+from sixfold.bus.assignment import Subscription
 from sixfold.bus.base import (
+    ANY_PARTITION,
     EARLIEST,
     BusError,
     BusUnavailableError,
     Listener,
     NewRecord,
     Offsets,
+    Placement,
     Record,
     Start,
     State,
@@ -44,68 +46,10 @@ from sixfold.bus.kafka import (
     topic_versions,
     transactions,
 )
+from sixfold.bus.kafka.assignor import Assignor
 from sixfold.bus.kafka.record_buffer import FetchedBatches
 from sixfold.bus.kafka.state import store
 from sixfold.bus.kafka.state.restore import Standby, read_pages
-
-# Partition assignment: partition p of every topic goes to the same member, so that these partitions can share tables.
-
-
-def assign_partitions(
-    members: Mapping[str, Iterable[str]], partitions: Mapping[str, int]
-) -> dict[str, dict[str, list[int]]]:
-    """Assigns the partitions of each topic to the members that subscribe to it. Does no I/O.
-
-    `members` has the topics of each member. `partitions` has the number of partitions of each topic. A topic's n
-    subscribers are sorted by name, and partition p goes to the subscriber at index p modulo n. If all members subscribe
-    to the same topics, a member gets the same partition numbers of each topic.
-    """
-    assignments: dict[str, dict[str, list[int]]] = {member: {} for member in members}
-    subscriptions = {member: set(names) for member, names in members.items()}
-    for topic, count in sorted(partitions.items()):
-        readers = sorted(member for member, names in subscriptions.items() if topic in names)
-        for partition in range(count if readers else 0):
-            assignments[readers[partition % len(readers)]].setdefault(topic, []).append(partition)
-    return assignments
-
-
-_ASSIGNMENT_DATA = b"sixfold"
-"""With user data in its assignments, the brokers do not convert a group when a KIP-848 consumer tries to join it."""
-
-
-class Assignor:
-    """A partition assignor for aiokafka that gives partitions with the same number to the same group member.
-
-    The constructor takes a callback, which is called at each assignment, before anything is fetched.
-    """
-
-    name = group_check.PROTOCOL
-    version = 0
-
-    def __init__(self, on_assignment: Callable[[], None]) -> None:
-        self._on_assignment = on_assignment
-
-    def metadata(self, topics: Iterable[str]) -> Any:
-        """The data that this member sends to the group's leader."""
-        return ConsumerProtocolMemberMetadata(self.version, sorted(topics), b"")
-
-    def assign(self, cluster: Any, members: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns the partitions of each group member. aiokafka calls this in the member that leads the group."""
-        topics = {topic for member in members.values() for topic in member.subscription}
-        counts = {topic: len(cluster.partitions_for_topic(topic) or ()) for topic in topics}
-        assignments = assign_partitions({member: data.subscription for member, data in members.items()}, counts)
-        return {
-            member: ConsumerProtocolMemberAssignment(self.version, sorted(assignment.items()), _ASSIGNMENT_DATA)
-            for member, assignment in assignments.items()
-        }
-
-    def on_assignment(self, assignment: Any) -> None:
-        """Reports a new assignment of partitions by calling the callback that was passed to the constructor.
-
-        aiokafka calls this right after an assignment, before any other task can fetch.
-        """
-        self._on_assignment()
-
 
 STOP_TIMEOUT_S = 10.0
 """Timeout for leaving a group and closing."""
@@ -135,6 +79,7 @@ class KafkaConsumer:
         revoke_timeout_s: float = 30.0,
         standby: bool = False,
         tables: Collection[str] | None = None,
+        placement: Placement = ANY_PARTITION,
     ) -> None:
         self._context = context
         self._group = group
@@ -172,6 +117,7 @@ class KafkaConsumer:
             release=self._release,
             revoke_timeout_s=revoke_timeout_s,
         )
+        self._assignor = Assignor(Subscription(frozenset(names), placement), self._membership.pause_assigned)
         self._buffer = record_buffer.RecordBuffer(
             context.clock,
             context.bootstrap,
@@ -208,6 +154,7 @@ class KafkaConsumer:
                     aiokafka_internals.wrap_heartbeats(self._client, self._send_heartbeat)
                     if self._member is not None:
                         aiokafka_internals.rejoin_with_member_id(self._client)
+                        aiokafka_internals.check_assignments(self._client, self._assignor.check_assignment)
                     self._client.subscribe(self._names, listener=self._membership)
                     self._context.watcher.add(self._names, self._on_topic_versions)
                 else:
@@ -245,7 +192,7 @@ class KafkaConsumer:
             # `_prepare` sets the start offsets; `_reposition` handles offsets deleted by retention
             auto_offset_reset="none",
             isolation_level="read_committed",
-            partition_assignment_strategy=(Assignor(self._membership.pause_assigned),),
+            partition_assignment_strategy=(self._assignor,),
             session_timeout_ms=int(settings.session_timeout_s * 1000),
             heartbeat_interval_ms=1,  # `_send_heartbeat` delays them to a moment that all consumers share
             rebalance_timeout_ms=int((self._revoke_timeout_s + settings.session_timeout_s) * 1000),

@@ -12,7 +12,7 @@ from tests.support.listener import Recorder
 from tests.support.records import create_topic, publish_numbers, read_values, values
 
 from sixfold import errors
-from sixfold.bus.base import Bus, FencedError, NewRecord, TopicPartition
+from sixfold.bus.base import Bus, Consumer, FencedError, NewRecord, Placement, TopicPartition
 from sixfold.bus.embedded import group_coordinator
 
 
@@ -160,16 +160,53 @@ async def test_a_partition_that_is_assigned_again_starts_at_its_committed_offset
         assert [record.offset for record in records][:2] == [1, 2]
 
 
-async def test_members_of_one_group_may_read_different_topics(bus: Bus, names: naming.Names) -> None:
-    old, new = await create_topic(bus, names("old"), 2), await create_topic(bus, names("new"), 2)
-    all_partitions = {TopicPartition(topic, number) for topic in (old, new) for number in range(2)}
-    async with bus.subscribe(names("g"), [old]) as one, bus.subscribe(names("g"), [old, new]) as two:
+async def wait_for_numbers(*expected: tuple[Consumer, set[int]]) -> None:
+    """Waits until each consumer has exactly these partition numbers."""
 
-        def all_owned() -> bool:
-            return one.assignment() | two.assignment() == all_partitions and not one.assignment() & two.assignment()
+    def has_numbers() -> bool:
+        return all({tp.partition for tp in consumer.assignment()} == numbers for consumer, numbers in expected)
 
-        await waiting.eventually(all_owned, "every partition has one owner")
-        assert {partition.topic for partition in one.assignment()} == {old}
+    await waiting.eventually(has_numbers, f"the members have {[numbers for _, numbers in expected]}")
+
+
+async def test_a_number_has_one_owner_if_members_read_different_topics(bus: Bus, names: naming.Names) -> None:
+    old, new = await create_topic(bus, names("old"), 4), await create_topic(bus, names("new"), 2)
+    async with waiting.member(bus, names("g"), [old], 4) as one, bus.subscribe(names("g"), [old, new]) as two:
+        await wait_for_numbers((one, {2, 3}), (two, {0, 1}))
+        assert len(two.assignment()) == 4
+        async with bus.subscribe(names("g"), [old], placement=Placement(1, frozenset({0}))) as canary:
+            await wait_for_numbers((canary, {0}), (one, {2, 3}), (two, {1}))
+
+
+async def test_a_number_goes_to_the_highest_priority_that_accepts_it(bus: Bus, names: naming.Names) -> None:
+    topic, group, first = await create_topic(bus, names("t"), 3), names("g"), frozenset({0})
+    async with contextlib.AsyncExitStack() as old_stack:
+        old = await old_stack.enter_async_context(waiting.member(bus, group, [topic], 3))
+        async with bus.subscribe(group, [topic], placement=Placement(2, excluded=first)) as stable:
+            await wait_for_numbers((old, {0}), (stable, {1, 2}))
+            async with bus.subscribe(group, [topic], placement=Placement(2, first)) as canary:
+                await wait_for_numbers((old, set()), (stable, {1, 2}), (canary, {0}))
+                await old_stack.aclose()
+            async with bus.subscribe(group, [topic], placement=Placement(3, frozenset({1}))) as later:
+                await wait_for_numbers((stable, {2}), (later, {1}))  # no member accepts 0
+
+
+async def test_a_static_member_may_return_with_another_placement_and_other_topics(
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
+) -> None:
+    topic, dropped = await create_topic(bus, names("t"), 4), await create_topic(bus, names("dropped"), 4)
+    async with (
+        waiting.member(bus, names("g"), [topic, dropped], 8, member="host.f.1") as survivor,
+        members.join_group(bus_location, names("g"), [topic, dropped], member="host.f.0") as first,
+    ):
+        await first.wait_for_assignment(4)
+        await first.kill()
+        listener, placement = Recorder(), Placement(1, frozenset({3}))
+        async with bus.subscribe(
+            names("g"), [topic], member="host.f.0", placement=placement, listener=listener
+        ) as second:
+            await wait_for_numbers((survivor, {0, 1, 2}), (second, {3}))
+            assert {numbers for _, numbers in listener.calls} == {frozenset({3})}
 
 
 async def test_closing_a_consumer_ends_its_fetch_and_calls_no_listener(bus: Bus, names: naming.Names) -> None:

@@ -13,23 +13,22 @@ from unittest import mock
 import apsw
 import pytest
 import uvloop
-from hypothesis import given
-from hypothesis import strategies as st
 from tests.support import waiting
 
 from sixfold import clock as clocks
 from sixfold.bus import embedded
+from sixfold.bus.assignment import Subscription
 from sixfold.bus.base import BusError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.embedded import log_cleaner, protocol, record_batch, storage
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.bus import EmbeddedBus
-from sixfold.bus.embedded.group_coordinator import ActionKind, Group, RebalanceAction, assign
+from sixfold.bus.embedded.group_coordinator import ActionKind, Group, RebalanceAction
 from sixfold.bus.embedded.metadata import TopicCatalog
 from sixfold.bus.embedded.server import Server
 from sixfold.clock_guard import ClockGuard
 from sixfold.files.lock import FileLock
 
-TOPIC = frozenset({"t"})
+TOPIC = Subscription(frozenset({"t"}))
 PARTITIONS = {"t": [1, 2, 3, 4]}
 
 
@@ -56,63 +55,6 @@ def test_a_member_that_returns_keeps_free_partitions() -> None:
     assert group.join(2, TOPIC, claims=[2, 3]) == [3]
     assert group.rebalance(PARTITIONS, can_assign=False) == []
     assert group.rebalance(PARTITIONS) == [RebalanceAction(ActionKind.GRANT, 2, (4,))]
-
-
-@given(steps=st.lists(st.tuples(st.sampled_from(["join or leave", "release"]), st.integers(1, 5)), max_size=30))
-def test_a_partition_has_one_owner_in_any_order_of_joins_leaves_and_releases(steps: list[tuple[str, int]]) -> None:
-    group = Group()
-    owned: dict[int, set[int]] = {}
-    revoked: dict[int, set[int]] = {}
-    all_release = [("release", member) for member in range(1, 6)] * 4
-    for step, member in steps + all_release:
-        if step == "release" and member in owned:
-            group.release(member, revoked[member])
-            owned[member], revoked[member] = owned[member] - revoked[member], set()
-        elif member in owned:
-            del owned[member], revoked[member]
-            group.leave(member)
-        elif step != "release":
-            owned[member], revoked[member] = set(), set()
-            group.join(member, TOPIC)
-        for verb, target_member, partitions, _ in group.rebalance(PARTITIONS):
-            assert verb is ActionKind.REVOKE or all(
-                owned_partitions.isdisjoint(partitions) for owned_partitions in owned.values()
-            )
-            (revoked if verb is ActionKind.REVOKE else owned)[target_member].update(partitions)
-        assert owned == {member_number: set(group.get_owned_partitions(member_number)) for member_number in owned}
-    if counts := [len(owned_partitions) for owned_partitions in owned.values()]:
-        assert sum(counts) == 4
-        assert max(counts) - min(counts) <= 1
-
-
-@given(count=st.integers(1, 6), owners=st.lists(st.integers(1, 9), min_size=1, max_size=12))
-def test_shares_are_even_and_no_more_partitions_move_than_necessary(count: int, owners: list[int]) -> None:
-    """Owners above `count` have left the group."""
-    members, before = dict.fromkeys(range(1, count + 1), TOPIC), dict(enumerate(owners))
-    after = assign(members, {"t": list(before)}, before)
-    share, extra = divmod(len(owners), count)
-    fair = [share + 1] * extra + [share] * (count - extra)
-    assert sorted((list(after.values()).count(member) for member in members), reverse=True) == fair
-    counts_before = sorted((owners.count(member) for member in members), reverse=True)
-    assert sum(after[partition] == owner for partition, owner in before.items()) == sum(map(min, counts_before, fair))
-
-
-@given(
-    members=st.dictionaries(st.integers(1, 6), st.frozensets(st.sampled_from("abc"), min_size=1), min_size=1),
-    before=st.dictionaries(st.integers(1, 9), st.integers(1, 9)),
-)
-def test_partitions_with_the_same_number_go_to_one_subscriber_and_stay_there(
-    members: dict[int, frozenset[str]], before: dict[int, int]
-) -> None:
-    partitions = {"a": [1, 2, 3, 4], "b": [5, 6, 7], "c": [8, 9]}
-    after = assign(members, partitions, before)
-    owners: dict[tuple[frozenset[int], int], int] = {}
-    for topic, ids in partitions.items():
-        subscribers = frozenset(member for member, topics in members.items() if topic in topics)
-        assert {after.get(partition) for partition in ids} <= (subscribers or {None})
-        for number, partition in enumerate(ids if subscribers else []):
-            assert owners.setdefault((subscribers, number), after[partition]) == after[partition]
-    assert assign(members, partitions, after) == after
 
 
 CLOCK = clocks.SystemClock()

@@ -1,0 +1,85 @@
+"""Assigns partitions in a consumer group on Kafka, by the rule of `bus/assignment.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import msgspec
+from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
+
+from sixfold.bus.assignment import Subscription, assign_numbers
+from sixfold.bus.base import ANY_PARTITION, Placement
+from sixfold.bus.kafka import group_check
+
+
+class _MemberData(msgspec.Struct, frozen=True):
+    """The user data of a member's metadata."""
+
+    placement: Placement = ANY_PARTITION
+    rejections: int = 0
+    """How many assignments the member has rejected. The brokers start a rebalance only if its metadata changes."""
+
+
+class Assignor:
+    """The partition assignor of one member, for aiokafka.
+
+    Each assignment has the subscription for which it was computed as its user data. With user data, the brokers also
+    do not convert the group when a KIP-848 consumer tries to join it.
+    """
+
+    name = group_check.PROTOCOL
+    version = 0
+
+    def __init__(self, subscription: Subscription, on_assignment: Callable[[], None]) -> None:
+        """`on_assignment` is called at each assignment, before anything is fetched."""
+        self._subscription = subscription
+        self._on_assignment = on_assignment
+        self._rejections = 0
+
+    def metadata(self, topics: Iterable[str]) -> Any:
+        """The data that this member sends to the group's leader."""
+        data = _encode(_MemberData(self._subscription.placement, self._rejections))
+        return ConsumerProtocolMemberMetadata(self.version, sorted(topics), data)
+
+    def assign(self, cluster: Any, members: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the partitions of each group member. aiokafka calls this in the member that leads the group.
+
+        The members are sorted by name, so that static members get the same partitions each time.
+        """
+        subscriptions = {member: _parse_metadata(members[member]) for member in sorted(members)}
+        topics = {topic for subscription in subscriptions.values() for topic in subscription.topics}
+        counts = {topic: len(cluster.partitions_for_topic(topic) or ()) for topic in topics}
+        owners = assign_numbers(subscriptions, counts, {})
+        assignments = {}
+        for member, subscription in subscriptions.items():
+            numbers = sorted(number for number, owner in owners.items() if owner == member)
+            partitions = [
+                (topic, existing)
+                for topic in sorted(subscription.topics)
+                if (existing := [number for number in numbers if number < counts[topic]])
+            ]
+            assignments[member] = ConsumerProtocolMemberAssignment(self.version, partitions, _encode(subscription))
+        return assignments
+
+    def check_assignment(self, encoded: bytes) -> bool:
+        """Returns whether an assignment was computed for this member's subscription. If not, join again.
+
+        A static member gets the assignment of its predecessor without a rebalance, whatever it has asked for.
+        """
+        is_current = ConsumerProtocolMemberAssignment.decode(encoded).user_data == _encode(self._subscription)
+        self._rejections += not is_current
+        return bool(is_current)
+
+    def on_assignment(self, assignment: Any) -> None:
+        """aiokafka calls this right after an assignment, before any other task can fetch."""
+        self._on_assignment()
+
+
+def _encode(value: object) -> bytes:
+    return msgspec.msgpack.encode(value, order="deterministic")
+
+
+def _parse_metadata(metadata: Any) -> Subscription:
+    data = msgspec.msgpack.decode(metadata.user_data, type=_MemberData) if metadata.user_data else _MemberData()
+    return Subscription(frozenset(metadata.subscription), data.placement)
