@@ -72,6 +72,8 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a commit, a fetch or a restore is running and advances, however slowly."""
     rate_limited: int = 0
     """Calls that currently wait for a permit of its rate limit."""
+    is_sleeping: bool = False
+    """Whether this process only waits for its events, and then starts a worker."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,6 +10,8 @@ from typing import Literal
 
 import msgspec
 
+from sixfold.worker.load import Idle
+
 LIVE = "live"
 """The alias that `sixfold release` moves. The functions of its version consume their topics."""
 LATEST = 0
@@ -201,6 +203,12 @@ class Sleep(msgspec.Struct, frozen=True, kw_only=True):
 
     wake_at_ms: int | None = None
     """The time of its next timer, retry or schedule; None if it has none."""
+    idle: Idle | None = None
+    """Where its last worker stood. Without it, the function is woken immediately."""
+    saved_offsets: bytes = b""
+    """The result of `Bus.save_offsets`, because Kafka deletes the offsets of a group that has no members."""
+    committed_total: int = 0
+    """The sum of its committed offsets, which tells whether they have changed."""
 
 
 class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -393,7 +393,7 @@ async def _source(ctx: typer.Context) -> AsyncIterator[Callable[[], Awaitable[Fu
             statuses = [
                 function
                 for function in (await monitor.get_statuses())[0]
-                if function.processes or function.status in ("gone", "paused")
+                if function.processes or function.status != "idle"
             ]
             return FunctionsResponse(at_ms=clocks.now_ms(process.clock), functions=sort_by_lag(statuses))
 

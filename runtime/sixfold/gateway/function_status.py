@@ -7,6 +7,8 @@ stalled. Neither does a slow commit or restore that advances.
 
 A time-ordered function is `waiting` while its time stands still. It counts as healthy: it works, the cause is upstream,
 and each backfill has such a phase. A function that an operator has `paused` is healthy too, even if no process runs it.
+A released function without a worker is `sleeping`. The host reports it, so it is `gone` if the host is, and `stalled` if
+an event does not wake it.
 """
 
 from __future__ import annotations
@@ -32,7 +34,8 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     status: str
-    """`ok`, `waiting`, `paused`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and no records are waiting."""
+    """`ok`, `sleeping`, `waiting`, `paused`, `stalled`, `halted`, `gone`, or `idle` if no process runs it and no records
+    are waiting."""
     reason: str = ""
     """Why it is unhealthy, or what it waits for."""
     processes: tuple[str, ...] = ()
@@ -63,7 +66,7 @@ class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_healthy(self) -> bool:
         """Whether the function is healthy."""
-        return self.status in ("ok", "idle", "waiting", "paused")
+        return self.status in ("ok", "idle", "sleeping", "waiting", "paused")
 
     @property
     def needs_attention(self) -> bool:
@@ -261,6 +264,8 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
     for report in function_reports:
         if report.waiting_for:
             return "waiting", f"for {report.waiting_for}"
+    if function_reports and all(report.is_sleeping for report in function_reports):
+        return "sleeping", ""
     return "ok" if function_reports else "idle", ""
 
 
@@ -305,7 +310,7 @@ def _compute_status(
         name=name,
         status=status,
         reason=reason,
-        processes=tuple(sorted(report.process for report, _ in instances)),
+        processes=tuple(sorted(report.process for report, function_report in instances if not function_report.is_sleeping)),
         lag=None if backlog is None else backlog.lag,
         age_s=None if backlog is None else backlog.age_s,
         records=sum(function_report.records for function_report in function_reports),

@@ -66,6 +66,7 @@ class Counters:
     throttled_s: float = 0.0
     is_transferring: bool = False
     rate_limited: int = 0
+    is_sleeping: bool = False
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -146,6 +147,27 @@ class Dispatcher:
     def is_busy(self) -> bool:
         """Whether a handler runs or a record waits for one. Waits for a retry or for a permit do not count."""
         return bool(self.running or (self._queues.ready and self.rate_limited < len(self._slots)))
+
+    @property
+    def busy_share(self) -> float:
+        """The share of the slots that are in use. A fast handler has no running call while another task asks."""
+        return 1.0 if self._has_ready_records else self.running / len(self._slots)
+
+    @property
+    def _has_ready_records(self) -> bool:
+        """Whether records wait for a slot, and not for a permit, the circuit breaker or the bus."""
+        is_held = self.rate_limited or self.breaker not in ("", retry.BreakerState.CLOSED.value) or self._committer.is_full
+        return bool(self._queues.ready) and not is_held
+
+    def list_ready_records(self) -> list[queues.QueuedRecord]:
+        """Returns the records that wait only for a slot; of a queue with one partition number, only the first."""
+        ready = self._queues.ready if self._has_ready_records else ()
+        count = None if self._function.ordering in ("key", "none") else 1
+        return [item for queue in ready for item in itertools.islice(queue.items, count)]
+
+    def list_running_partitions(self) -> set[int]:
+        """Returns the partition numbers whose records are being handled."""
+        return {partition.tp.partition for slot in self._slots for partition in slot.partitions}
 
     @property
     def retrying(self) -> int:

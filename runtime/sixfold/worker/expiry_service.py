@@ -69,7 +69,7 @@ class ExpiryService:
             elif due_states:
                 await asyncio.sleep(0)  # reads need not wait, and handlers must get their turn
             else:
-                await clocks.wait_until(self._clock, self._changed, self._find_next_check_ms())
+                await clocks.wait_until(self._clock, self._changed, self.find_next_check_ms())
 
     async def _delete_due_rows(self, state: PartitionState) -> None:
         time_ms = min(self.get_time_ms(state), self._guard.compute_certain_now_ms())
@@ -103,7 +103,7 @@ class ExpiryService:
             return False
         return next_ms <= self._guard.compute_certain_now_ms()  # until then, the row is only hidden
 
-    def _find_next_check_ms(self) -> int | None:
+    def find_next_check_ms(self) -> int | None:
         """Returns the wall-clock time at which the next row may be deleted; None if only `wake` can change that."""
         times_ms = []
         for state in self._list_states():

@@ -65,8 +65,12 @@ class Extension(Protocol):
     def is_busy(self) -> bool:
         """Whether work is running or due."""
 
+    @property
+    def busy_share(self) -> float:
+        """The share of its limit of concurrent work that is in use."""
+
     def list_due_times_s(self) -> Sequence[float]:
-        """Returns when failed work is retried, on the process's monotonic clock."""
+        """Returns for each partition number when its first waiting work is due, on the process's monotonic clock."""
 
     def list_calls(self) -> Sequence[tuple[float, WorkerSlot]]:
         """Returns the running calls of user code, each with its start time."""

@@ -459,7 +459,8 @@ class FunctionRunner:
         self._rejected_worker: Worker | None = None
         self._existing: frozenset[str] | None = None
         """Topics that existed when the function first looked for its topics."""
-        self._pause_version: Offsets | None = None
+        self.pause_version: Offsets | None = None
+        """The offsets of its pause topic when the current worker was created."""
         self._process = process
         self._settings = settings
         self._rng = rng
@@ -555,7 +556,7 @@ class FunctionRunner:
         except PausedError:
             pass
         except PositionError:  # in the middle of a rewind, offsets and tables do not match
-            if not await pauses.is_paused(name) and pauses.get_version(name) == self._pause_version:
+            if not await pauses.is_paused(name) and pauses.get_version(name) == self.pause_version:
                 raise
 
     async def _wait_while_paused(self, stopping: asyncio.Event) -> bool:
@@ -563,7 +564,7 @@ class FunctionRunner:
         name, counters = self.function.name, self.counters
         pauses = await self._process.resources.get(PauseReader)
         if not await pauses.is_paused(name):
-            self._pause_version = pauses.get_version(name)
+            self.pause_version = pauses.get_version(name)
             return False
         log = structlog.get_logger().bind(function=name)
         log.warning("the function is paused until `sixfold resume`", action="paused")
@@ -637,6 +638,10 @@ class RunningFunctions:
         """Removes a function that has ended while the process continues."""
         self._runners.remove(run)
         self.counters.remove(run.counters)
+
+    def find(self, name: str) -> FunctionRunner | None:
+        """Returns the runner of the function `name`; None if it has not started, or has ended."""
+        return next((run for run in self._runners if run.function.name == name), None)
 
     def check_started(self) -> bool:
         """Whether each function has started, is paused or waits for topics. Raises the error of one that has failed."""

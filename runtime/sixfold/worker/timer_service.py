@@ -76,7 +76,7 @@ class TimerService:
     @property
     def is_overdue(self) -> bool:
         """Whether a timer is due and not published yet, or far timers are being read."""
-        next_ms = self._find_next_due_ms()
+        next_ms = self.find_next_due_ms()
         return self._is_stepping or (next_ms is not None and next_ms <= clocks.now_ms(self._clock))
 
     def count_retries(self) -> int:
@@ -117,7 +117,7 @@ class TimerService:
                 await asyncio.sleep(0)  # reads need not wait, and handlers must get their turn
             else:
                 self._is_stepping = False
-                await clocks.wait_until(self._clock, self._changed, self._find_next_due_ms())
+                await clocks.wait_until(self._clock, self._changed, self.find_next_due_ms())
 
     async def _step(self, state: PartitionState) -> bool:
         """Fires due timers, or else reads one page of far timers. Returns whether there was anything to do."""
@@ -180,7 +180,7 @@ class TimerService:
         states = dict.fromkeys(partition.state for partition in self._partitions.values())
         return [state for state in states if state.is_accepting]
 
-    def _find_next_due_ms(self) -> int | None:
+    def find_next_due_ms(self) -> int | None:
         """Returns when the next timer is due, or the next page of far timers must be read."""
         times = [time for state in self._list_states() for time in (state.timers.next_ms, state.timers.next_page_ms)]
         return min((time for time in times if time is not None), default=None)

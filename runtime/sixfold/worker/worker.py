@@ -153,6 +153,13 @@ class Activity(NamedTuple):
     """For a workflow: the earliest time at which a timer may be due in each partition, in Unix milliseconds."""
 
 
+class Demand(NamedTuple):
+    """The work that waits in a worker; see the fields of `Load`."""
+
+    delay_s: float
+    busy_partitions: int
+
+
 class Worker:
     """Runs one function as a member of its consumer group: fetches, handles and commits records. Call `run` once."""
 
@@ -401,6 +408,47 @@ class Worker:
         if self._time is None:
             return Activity(busy, due_s)
         return Activity(busy, (*due_s, *self._time.list_due_times_s()), self._time.is_overdue)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has partitions, and has handled and committed all that it has read and all that is due."""
+        partitions = self._fetcher.partitions.values()
+        if not partitions or any(partition.backlog_records or not partition.accepting for partition in partitions):
+            return False
+        activity = self.get_activity()
+        return not (activity.busy or activity.is_behind_clock or (self._time and self._time.has_waiting_records))
+
+    def get_read_offsets(self) -> dict[TopicPartition, int]:
+        """Returns the next offset to read in each of its partitions."""
+        partitions = self._fetcher.partitions
+        return {tp: max(partition.read_offset, partition.next_offset) for tp, partition in partitions.items()}
+
+    def find_next_due_ms(self) -> int | None:
+        """Returns the Unix time at which an idle worker has work without a further record; None if it never has."""
+        times_ms = [self._expiry_service.find_next_check_ms()]
+        if self._time is None:
+            times_ms += [state.timers.next_ms for state in _list_states(self._fetcher.partitions.values())]
+        else:
+            times_ms.append(self._time.find_next_due_ms())
+        if self._extension is not None:
+            offset_s = self._process.clock.now() - self._process.clock.monotonic()
+            times_ms += [round((due_s + offset_s) * 1000) for due_s in self._extension.list_due_times_s()]
+        return min((time_ms for time_ms in times_ms if time_ms is not None), default=None)
+
+    def measure_busy_share(self) -> float:
+        """Returns the share of its concurrency that is in use at this moment."""
+        return max(self._dispatcher.busy_share, 0.0 if self._extension is None else self._extension.busy_share)
+
+    def measure_demand(self) -> Demand:
+        """Returns how much work further workers could take over at this moment."""
+        clock = self._process.clock
+        ready = self._dispatcher.list_ready_records()
+        release_s = clock.now() - (0.0 if self._time is None else self._time.delay_ms / 1000)
+        delays_s = [release_s - item.record.timestamp_ms / 1000 for item in ready]
+        numbers = {item.partition.tp.partition for item in ready} | self._dispatcher.list_running_partitions()
+        due_times_s = () if self._extension is None else self._extension.list_due_times_s()
+        overdue_s = [clock.monotonic() - due_s for due_s in due_times_s if due_s < clock.monotonic()]
+        return Demand(max([0.0, *delays_s, *overdue_s]), max(len(numbers), len(overdue_s)))
 
     def take_snapshot(self) -> ProgressSnapshot:
         """Returns a snapshot of the worker's progress, from which the watchdog decides whether the worker is stuck."""

@@ -130,6 +130,10 @@ class Owner:
     def is_busy(self) -> bool:
         return self._scheduler.is_busy
 
+    @property
+    def busy_share(self) -> float:
+        return self._scheduler.busy_share
+
     def list_due_times_s(self) -> Sequence[float]:
         clock = self._parts.process.clock
         offset_s = clock.monotonic() - clocks.now_ms(clock) / 1000

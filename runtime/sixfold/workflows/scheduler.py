@@ -194,6 +194,11 @@ class Scheduler:
         """Number of running handlers."""
         return sum(attempt.slot.started_s is not None for attempt in self._attempts)
 
+    @property
+    def busy_share(self) -> float:
+        """The share of `concurrency` that is in use. Fast steps have few attempts, but others are due."""
+        return 1.0 if self._list_due_states() else len(self._attempts) / self._workflow.concurrency
+
     def list_retry_times_ms(self) -> list[int]:
         return [queue.due_ms for queue in self.queues.values() if queue.due_ms]
 

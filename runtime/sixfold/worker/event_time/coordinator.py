@@ -66,7 +66,7 @@ class TimeCoordinator:
         self._submit = submit
         self._on_change = on_change
         self._on_advanced = on_advanced
-        self._delay_ms = math.ceil(rounds.compute_delay_s(function, process.topology) * 1000)
+        self.delay_ms = math.ceil(rounds.compute_delay_s(function, process.topology) * 1000)
         self._is_awaited = process.topology.forwards_origin(function.name)
         self._has_feedback = bool(function.feedback_topics)
         self._upstream = rounds.UpstreamMonitor(
@@ -181,8 +181,15 @@ class TimeCoordinator:
             now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times if time_ms is not None and time_ms > mark_ms
         ]
 
+    def find_next_due_ms(self) -> int | None:
+        """Returns when the clock allows the next window, timer or deletion of a row. Unknown while `is_overdue`."""
+        sequencers = self._sequencers.values()
+        times = [sequencer.find_next_due_ms() for sequencer in sequencers]
+        times += [sequencer.find_next_expiry_ms() for sequencer in sequencers]
+        return min((time_ms + self.delay_ms for time_ms in times if time_ms is not None), default=None)
+
     def _read_mark_ms(self) -> int:
-        return clocks.now_ms(self._process.clock) - self._delay_ms
+        return clocks.now_ms(self._process.clock) - self.delay_ms
 
     def _find_needed_mark_ms(self) -> int | None:
         """Returns the earliest mark that would let a partition continue; None if none waits for a round."""
