@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import random
 from collections import deque
 from collections.abc import Callable
@@ -32,10 +31,6 @@ REBALANCE_S = 2
 class History(NamedTuple):
     counts: list[int]
     delays_s: list[float]
-
-    @property
-    def changes(self) -> int:
-        return sum(before != after for before, after in itertools.pairwise(self.counts))
 
 
 def simulate(workers: Workers, rates: Callable[[int], list[float]], seconds: int, seed: int = 0) -> History:
@@ -95,7 +90,7 @@ def test_a_steady_load_settles_and_is_handled_in_time(seed: int) -> None:
     rng = random.Random(seed)
     rates = [rng.choice([0, 0.2, 1]) * rng.uniform(5, 16) for _ in range(6)]
     history = simulate(Workers(1, 6), lambda _: rates, 1800, seed)
-    assert history.changes <= 9
+    assert len(set(history.counts[600:])) == 1
     assert max(history.delays_s) < 15
 
 

@@ -18,7 +18,9 @@ TEXT_CHARS_MAX = 200_000
 Tone = Literal["", "good", "busy", "warning", "bad"]
 
 _TONES: dict[str, Tone] = {
-    **dict.fromkeys(("ok", "sleeping", "up", "running", "succeeded", "success", "enabled", "merged", "approved"), "good"),
+    **dict.fromkeys(
+        ("ok", "sleeping", "up", "running", "succeeded", "success", "enabled", "merged", "approved"), "good"
+    ),
     **dict.fromkeys(("inprogress", "starting", "stopping", "catching up", "baking", "open"), "busy"),
     **dict.fromkeys(
         ("waiting", "paused", "ready", "stopped", "joining", "older epoch", "missing", "warning"), "warning"

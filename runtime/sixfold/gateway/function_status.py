@@ -310,7 +310,9 @@ def _compute_status(
         name=name,
         status=status,
         reason=reason,
-        processes=tuple(sorted(report.process for report, function_report in instances if not function_report.is_sleeping)),
+        processes=tuple(
+            sorted(report.process for report, function_report in instances if not function_report.is_sleeping)
+        ),
         lag=None if backlog is None else backlog.lag,
         age_s=None if backlog is None else backlog.age_s,
         records=sum(function_report.records for function_report in function_reports),

@@ -156,7 +156,9 @@ class Dispatcher:
     @property
     def _has_ready_records(self) -> bool:
         """Whether records wait for a slot, and not for a permit, the circuit breaker or the bus."""
-        is_held = self.rate_limited or self.breaker not in ("", retry.BreakerState.CLOSED.value) or self._committer.is_full
+        is_held = (
+            self.rate_limited or self.breaker not in ("", retry.BreakerState.CLOSED.value) or self._committer.is_full
+        )
         return bool(self._queues.ready) and not is_held
 
     def list_ready_records(self) -> list[queues.QueuedRecord]:

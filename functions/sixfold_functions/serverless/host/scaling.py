@@ -8,6 +8,7 @@ the stabilization window of Kubernetes' HorizontalPodAutoscaler.
 from __future__ import annotations
 
 import math
+import statistics
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -22,6 +23,8 @@ UP_AFTER_S = 2.0
 """How long a worker must be behind before others are added. A shorter burst ends before they have started."""
 TARGET_SHARE = 0.6
 """Workers are removed only if the others would be at most this busy."""
+SPARE_SHARE = 0.05
+"""A partition that needs more than `TARGET_SHARE` can still share its worker with others that need this much."""
 DOWN_AFTER_S = 60.0
 """How long the load must be low before workers are removed. It doubles whenever a removal has to be undone."""
 DOWN_AFTER_S_MAX = 3600.0
@@ -31,7 +34,8 @@ AVERAGE_S = 10.0
 
 class _Sample(NamedTuple):
     at_s: float
-    busy_workers: float
+    shares: dict[int, float]
+    """By partition number: its part of its worker's busy share."""
 
 
 def is_behind(load: Load) -> bool:
@@ -76,6 +80,7 @@ class Scaler:
 
     def _scale_up(self, count: int, now_s: float) -> None:
         self._restart_window(now_s)
+        self._samples.clear()
         if self._behind_since_s is None:
             self._behind_since_s = now_s
         if count <= self.count or now_s - self._behind_since_s < UP_AFTER_S:
@@ -87,17 +92,28 @@ class Scaler:
         self.count, self._behind_since_s = count, None
 
     def _scale_down(self, loads: Sequence[Load], now_s: float) -> None:
-        self._samples.append(_Sample(now_s, sum(load.busy_share for load in loads)))
+        shares = {number: load.busy_share / len(load.partitions) for load in loads for number in load.partitions}
+        self._samples.append(_Sample(now_s, shares))
         if now_s - self._samples[0].at_s < AVERAGE_S:
             return
-        busy_workers = sum(sample.busy_workers for sample in self._samples) / len(self._samples)
+        self._needed = max(self._needed, self._count_min, self._count_needed())
         self._samples.popleft()
-        self._needed = max(self._needed, self._count_min, math.ceil(busy_workers / TARGET_SHARE))
         if self._needed >= self.count:
             self._restart_window(now_s)
         elif now_s - self._low_since_s >= self._down_after_s:
             self.count, self._removed_s = self._needed, now_s
             self._restart_window(now_s)
+
+    def _count_needed(self) -> int:
+        """Returns the fewest workers that suffice even if one of them gets the busiest partitions."""
+        shares = [
+            statistics.fmean(sample.shares.get(number, 0) for sample in self._samples) for number in self._partitions
+        ]
+        shares.sort(reverse=True)
+        for count in range(1, self.count):
+            if sum(shares[: math.ceil(len(shares) / count)]) <= max(TARGET_SHARE, shares[0] + SPARE_SHARE):
+                return count
+        return self.count
 
     def _restart_window(self, now_s: float) -> None:
         self._low_since_s, self._needed = now_s, 0
