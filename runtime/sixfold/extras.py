@@ -12,7 +12,11 @@ from sixfold.errors import UsageError
 _GATEWAY = ("anycrc", "botocore", "cbor2", "cryptography", "httptools", "regex", "starlette", "uvicorn")
 MODULES = {
     "gateway": _GATEWAY,
-    "services": (*_GATEWAY, "asyncssh", "dulwich", "h11", "joserfc", "markdown_it", "obstore", "pygments", "tzdata"),
+    "services": (
+        *_GATEWAY,
+        *("asyncssh", "boto3", "dulwich", "h11", "joserfc", "markdown_it", "obstore", "packaging", "pygments"),
+        *("tzdata", "uv"),
+    ),
     "reload": ("watchfiles",),
 }
 """The top-level modules that each extra installs."""

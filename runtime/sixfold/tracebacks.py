@@ -41,7 +41,11 @@ def locate_calling_user_code() -> str:
 
 def is_user_file(path: str) -> bool:
     """Whether the source file `path` is outside Sixfold, the standard library and installed packages."""
-    return not path.startswith((*_FRAMEWORK_PATHS, _SITE_PACKAGES, _STDLIB))
+    return not path.startswith((*_FRAMEWORK_PATHS, _STDLIB)) and not _is_installed(path)
+
+
+def _is_installed(path: str) -> bool:
+    return path.startswith(_SITE_PACKAGES) or "/site-packages/" in path  # a released function has two such directories
 
 
 def _find_user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
@@ -49,5 +53,5 @@ def _find_user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
     frames = [f"{frame.f_code.co_filename}:{line}" for frame, line in stack]
     foreign_frames = [location for location in frames if not location.startswith(_FRAMEWORK_PATHS)]
     user_frames = list(filter(is_user_file, frames))
-    library_frames = [location for location in foreign_frames if location.startswith(_SITE_PACKAGES)]
+    library_frames = list(filter(_is_installed, foreign_frames))
     return (user_frames or library_frames or [""])[-1].encode(errors="backslashreplace").decode()

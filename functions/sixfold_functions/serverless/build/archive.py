@@ -1,0 +1,186 @@
+"""Packs a project into a ZIP archive. The same files give the same bytes, whatever their times and owners are."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import stat
+import zipfile
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from dulwich.ignore import IgnoreFilter
+
+from sixfold.files import archive
+from sixfold.supervisor import formats
+from sixfold_functions.serverless.build.errors import BuildError
+
+PACKED_BYTES_MAX = 50 << 20
+UNPACKED_BYTES_MAX = 250 << 20
+"""Both sizes are the limits of AWS Lambda."""
+FILES_MAX = 50_000
+_PROJECT_FILES = ("requirements.txt", "pyproject.toml", "pylock.toml", "Pipfile", "setup.py", ".git")
+_NEVER_PACKED = re.compile(
+    r"\.(git|hg|sixfold|env|env\..*|envrc|tox|nox|hypothesis|terraform|DS_Store|\w+_cache)|__pycache__|.*\.pyc"
+)
+_RELATIVE_IMPORT = re.compile(rb"^\s*from\s+\.", re.MULTILINE)
+
+
+class Archive(NamedTuple):
+    """A packed project."""
+
+    data: bytes
+    entry_point: str
+    """The path of the application's module in the archive, such as `shop/app.py`."""
+    directory: Path
+    file_count: int
+
+
+def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Path] = ()) -> Archive:
+    """Packs the project of the Python file `entry_point`. Blocks. Raises BuildError.
+
+    Nothing above the directory `root` is read; pass it if others wrote the files. Left out are the paths in `excluded`,
+    what `.gitignore` names, Git's own files, `.env`, caches, virtual environments and Sixfold's data directories. A link
+    is kept, and must lead to something in the project.
+    """
+    path = entry_point.parent.resolve() / entry_point.name
+    root = root and root.resolve()
+    if path.suffix != ".py" or not path.is_file() or (root and not path.resolve().is_relative_to(root)):
+        raise BuildError(f"expected the Python file that declares the functions, such as app.py; found {entry_point}")
+    try:
+        directory = find_project(path, root)
+        walker = _Walker(directory, {excluded_path.resolve() for excluded_path in excluded})
+        sizes = walker.measure(_read_outer_filters(directory, root))
+        name = path.relative_to(directory).as_posix()
+        if name not in sizes:
+            raise BuildError(f"{name} is ignored by a .gitignore, or is in a directory that is never packed; move it")
+        if sum(sizes.values()) > UNPACKED_BYTES_MAX:
+            raise _too_large_error(directory, sizes, f"{UNPACKED_BYTES_MAX >> 20} MiB")
+        data = _write_zip(directory, sizes)
+    except (OSError, archive.ArchiveError) as error:
+        raise BuildError(f"cannot pack the project of {entry_point}: {error}") from error
+    if len(data) > PACKED_BYTES_MAX:
+        raise _too_large_error(directory, sizes, f"{PACKED_BYTES_MAX >> 20} MiB after compression")
+    return Archive(data, name, directory, len(sizes))
+
+
+def find_project(entry_point: Path, root: Path | None = None) -> Path:
+    """Returns the directory that contains the module `entry_point`, or its outermost package.
+
+    If that has no file such as `pyproject.toml` but its parent has one, as in the src layout, returns the parent.
+    """
+    directory = entry_point.parent
+    is_package = _RELATIVE_IMPORT.search(entry_point.read_bytes()) is not None
+    while directory not in (root, directory.parent) and not _is_project(directory):
+        if not is_package and not (directory / "__init__.py").is_file():
+            has_requirements = _is_project(directory.parent, _PROJECT_FILES[:-1])
+            return directory.parent if has_requirements else directory
+        directory, is_package = directory.parent, False
+    return directory
+
+
+def _is_project(directory: Path, names: Collection[str] = _PROJECT_FILES) -> bool:
+    return any((directory / name).exists() for name in names)
+
+
+_Filters = tuple[tuple[Path, IgnoreFilter], ...]
+"""The `.gitignore` files that apply, each with its directory, innermost first."""
+
+
+def _read_filter(directory: Path) -> _Filters:
+    path = directory / ".gitignore"
+    return ((directory, IgnoreFilter.from_path(path)),) if path.is_file() and not path.is_symlink() else ()
+
+
+def _read_outer_filters(directory: Path, root: Path | None) -> _Filters:
+    """Returns the `.gitignore` files above `directory` in its repository, unless they ignore all of `directory`."""
+    filters: _Filters = ()
+    for parent in (directory, *directory.parents):
+        filters += _read_filter(parent) if parent != directory else ()
+        if parent == root or (parent / ".git").exists():
+            return () if _is_ignored(directory, filters, is_directory=True) else filters
+    return ()
+
+
+def _is_ignored(path: Path, filters: _Filters, *, is_directory: bool) -> bool:
+    for directory, ignore_filter in filters:
+        is_ignored = ignore_filter.is_ignored(path.relative_to(directory).as_posix() + ("/" if is_directory else ""))
+        if is_ignored is not None:
+            return is_ignored
+    return False
+
+
+def _is_generated(directory: Path) -> bool:
+    """Returns whether `directory` is a virtual environment, a cache or a data directory of Sixfold."""
+    if (directory / formats.FILE).exists() and (directory / "run").is_dir():
+        return True
+    return any((directory / marker).exists() for marker in ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"))
+
+
+class _Walker:
+    """Lists the files and links of a project that are packed."""
+
+    def __init__(self, project: Path, excluded: Collection[Path]) -> None:
+        self._project = project
+        self._excluded = excluded
+
+    def measure(self, filters: _Filters) -> dict[str, int]:
+        """Returns their sizes in bytes, by name, in the order of the archive."""
+        sizes: dict[str, int] = {}
+        for path in self._walk(self._project, filters):
+            name = path.relative_to(self._project).as_posix()
+            self._check(path, name)
+            sizes[name] = path.lstat().st_size
+            if len(sizes) > FILES_MAX:
+                raise BuildError(
+                    f"{self._project} has more than {FILES_MAX} files, for example {name}; name those that the "
+                    "functions do not need in .gitignore"
+                )
+        return sizes
+
+    def _walk(self, directory: Path, filters: _Filters) -> Iterator[Path]:
+        filters = _read_filter(directory) + filters
+        for path in sorted(directory.iterdir()):
+            if _NEVER_PACKED.fullmatch(path.name) or path in self._excluded or (path.is_dir() and _is_generated(path)):
+                continue
+            is_directory = path.is_dir() and not path.is_symlink()
+            if _is_ignored(path, filters, is_directory=is_directory):
+                continue
+            archive.split_path(path.relative_to(self._project).as_posix())
+            yield from self._walk(path, filters) if is_directory else (path,)
+
+    def _check(self, path: Path, name: str) -> None:
+        if not path.is_symlink():
+            if not path.is_file():
+                raise BuildError(f"{name} is not a file, directory or link; remove it, or name it in .gitignore")
+        elif not Path(os.path.realpath(path)).is_relative_to(self._project):
+            raise BuildError(
+                f"the link {name} leads out of the project {self._project}; replace it with a copy, or name it in "
+                ".gitignore"
+            )
+
+
+def _write_zip(directory: Path, names: Collection[str]) -> bytes:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w") as packed:
+        for name in names:
+            path = directory / name
+            if path.is_symlink():
+                mode, content = stat.S_IFLNK | 0o755, os.fsencode(os.path.relpath(os.path.realpath(path), path.parent))
+            else:
+                mode, content = stat.S_IFREG | (0o755 if path.stat().st_mode & 0o100 else 0o644), path.read_bytes()
+            entry = zipfile.ZipInfo(name)  # has a fixed date
+            entry.external_attr = mode << 16
+            packed.writestr(entry, content, zipfile.ZIP_DEFLATED)
+    return buffer.getvalue()
+
+
+def _too_large_error(directory: Path, sizes: dict[str, int], limit: str) -> BuildError:
+    largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:5]
+    listing = ", ".join(f"{name} ({sizes[name] / (1 << 20):.1f} MiB)" for name in largest)
+    return BuildError(
+        f"{directory} has more than {limit}. Its largest files are {listing}; name those that the functions do not "
+        "need in .gitignore"
+    )

@@ -1,0 +1,51 @@
+"""Stores the archives of applications in the object store."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from pathlib import Path
+
+from sixfold.files import archive
+from sixfold.files.content_store import Owner
+from sixfold.process import Process
+from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
+from sixfold_functions.serverless.build.errors import BuildError
+from sixfold_functions.serverless.model import Code
+
+OWNER_KIND = "released-application"
+
+
+def build_owner(application_id: str) -> Owner:
+    """Returns the owner of an application's archives and locks."""
+    return Owner(OWNER_KIND, application_id)
+
+
+async def store_code(process: Process, application_id: str, data: bytes, entry_point: str) -> Code:
+    """Stores the ZIP archive `data`. It is deleted after a day unless a version in the catalog has it.
+
+    Raises BuildError if the archive is invalid, or exceeds the limits of `archive.py`.
+    """
+    if len(data) > PACKED_BYTES_MAX:
+        raise BuildError(f"expected an archive of at most {PACKED_BYTES_MAX} bytes, found {len(data)}")
+    if not data.startswith(b"PK"):
+        raise BuildError("expected a ZIP archive, found other data")
+    await asyncio.to_thread(_check_members, data)
+    digest = await process.objects.put(build_owner(application_id), data)
+    return Code(digest=digest, size_bytes=len(data), entry_point=entry_point)
+
+
+def _check_members(data: bytes) -> None:
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(data)
+        file.flush()
+        try:
+            with archive.open_members(Path(file.name)) as members:
+                sizes = [member.size for member, _, _ in members if not member.isdir()]
+        except archive.ArchiveError as error:
+            raise BuildError(str(error)) from error
+    if not 0 < len(sizes) <= FILES_MAX or sum(sizes) > UNPACKED_BYTES_MAX:
+        raise BuildError(
+            f"expected an archive with 1 to {FILES_MAX} files and at most {UNPACKED_BYTES_MAX} bytes when unpacked, "
+            f"found {len(sizes)} files with {sum(sizes)} bytes"
+        )
