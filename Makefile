@@ -36,7 +36,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-all test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -122,6 +122,9 @@ bench-event-time: $(STAMP) ## Check order, windows and joins with real processes
 
 bench-workflows: $(STAMP) ## Measure workflows against DBOS and Restate, through kill -9, and asleep (12 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.workflows
+
+bench-serverless: $(STAMP) ## Measure cold starts, sleeping functions, and releases under load (8 minutes; docs/benchmarks.md)
+	$(BIN)/python -m bench.serverless
 
 bench-kms: $(STAMP) ## Measure key management against moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.kms

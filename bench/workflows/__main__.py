@@ -14,21 +14,20 @@ import logging
 import os
 import platform
 import random
-import subprocess
 import sys
-import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 import structlog
 from tests.support import brokers, naming
 from tests.support.buses import BusLocation
 
+from bench.broker import Broker, create_directory
 from bench.deploy.system import memory_mb
 from bench.runtime import rounds, scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
-from bench.runtime.sides import ROOT, SideError
+from bench.runtime.sides import SideError
 from bench.workflows import app, checker, crashes, load, ours, sides
 
 ROUNDS = 3
@@ -47,36 +46,6 @@ RATIOS = {
     "step_cpu_vs_tuned_restate": ("cpu_ms", "embedded", ("restate_1_partition",)),
 }
 """For each result: the field of `Cost`, our side, and the peers. In each round, the cheapest peer counts."""
-
-
-class Broker:
-    """A Kafka broker that nobody else uses, so that its CPU time can be counted and it can be killed."""
-
-    def __init__(self, directory: Path) -> None:
-        self.url = ""
-        self._directory = directory
-
-    @property
-    def pid(self) -> int:
-        return int((self._directory / "broker-1" / "pid").read_text())
-
-    async def start(self) -> None:
-        """Starts it unless it runs. `brokers.start_local` would turn off Java's optimizing compiler."""
-        command = [str(brokers.LOCAL), "start", str(self._directory), "--parent", str(os.getpid())]
-        started = await asyncio.to_thread(subprocess.run, command, stdout=subprocess.PIPE, text=True, check=True)
-        self.url = f"kafka://{started.stdout.split()[-1]}"
-
-    async def crash(self) -> None:
-        """Sends it SIGKILL, and starts it again."""
-        await asyncio.to_thread(brokers.kill_local, self._directory)
-        await self.start()
-
-
-@contextlib.contextmanager
-def create_directory() -> Iterator[Path]:
-    """Yields a directory beside the project, so that it is on a disk."""
-    with tempfile.TemporaryDirectory(prefix=".bench-", dir=ROOT) as path:
-        yield Path(path)
 
 
 @contextlib.asynccontextmanager

@@ -1,0 +1,1 @@
+"""`make bench-serverless`: cold starts, the memory of sleeping functions, and releases under load."""
