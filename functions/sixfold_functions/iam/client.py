@@ -25,7 +25,7 @@ from sixfold_functions.iam.admin import disassociate as disassociate_profile
 from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
-from sixfold_functions.iam.api_call import ApiCall, CallRecorder, get_caller
+from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, ApiCall, CallRecorder, get_caller
 from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.authorization import (
     Caller,
@@ -35,6 +35,12 @@ from sixfold_functions.iam.authorization import (
     list_arns,
     list_condition_values,
     simulate,
+)
+from sixfold_functions.iam.credential_files import (
+    CREDENTIALS_VARIABLE,
+    NoCredentialsError,
+    read_credentials,
+    serve_credentials,
 )
 from sixfold_functions.iam.directory import (
     FRESH_S,
@@ -70,6 +76,7 @@ if TYPE_CHECKING:
     import httpx
 
 __all__ = [
+    "CREDENTIALS_VARIABLE",
     "FEDERATED",
     "FRESH_S",
     "ROOT",
@@ -82,6 +89,7 @@ __all__ = [
     "DirectoryView",
     "Explanation",
     "InvalidEntryError",
+    "NoCredentialsError",
     "Rename",
     "Role",
     "Session",
@@ -97,6 +105,7 @@ __all__ = [
     "check_rename",
     "check_time",
     "create_pipeline_session",
+    "create_service_session",
     "derive_secret",
     "disassociate_profile",
     "explain",
@@ -108,6 +117,7 @@ __all__ = [
     "format_pipeline_arn",
     "format_role_arn",
     "format_session_arn",
+    "forward_credentials",
     "generate_access_key_id",
     "get_caller",
     "get_principal_id",
@@ -115,7 +125,7 @@ __all__ = [
     "has_profile",
     "has_ssh_keys",
     "instance_profiles",
-    "issue_for_pipeline",
+    "issue_for_service",
     "iter_policies",
     "list_arns",
     "list_condition_values",
@@ -124,9 +134,11 @@ __all__ = [
     "mint",
     "open_directory",
     "open_token",
+    "read_credentials",
     "read_directory",
     "read_kms_keys",
     "register_issuer",
+    "serve_credentials",
     "simulate",
     "trusts_service",
 ]
@@ -189,8 +201,8 @@ def create_pipeline_session(directory: Directory, role: str, pipeline: str, now_
     return assuming.assume(directory, caller, request, "", now_s)
 
 
-async def issue_for_pipeline(process: Process, session: Session, name: str) -> Credentials:
-    """Creates credentials for a pipeline's role session, and records that in the audit trail.
+async def issue_for_service(process: Process, session: Session, service: str, name: str) -> Credentials:
+    """Creates credentials for a role session that `service` has opened, and records that in the audit trail.
 
     `name` becomes the session's name. Raises AwsError.
     """
@@ -199,7 +211,7 @@ async def issue_for_pipeline(process: Process, session: Session, name: str) -> C
     record = IamCallRecorded(
         call_id=str(uuid.uuid4()),
         action="AssumeRole",
-        principal=trust_policy.PIPELINES,
+        principal=service,
         resource=format_role_arn(session.role),
         session_name=name,
         access_key_id=named_session.access_key_id,
@@ -209,11 +221,30 @@ async def issue_for_pipeline(process: Process, session: Session, name: str) -> C
     return credentials
 
 
+async def forward_credentials(process: Process, caller: Caller | None) -> Credentials:
+    """Creates credentials with which a service calls KMS for `caller`, or for the system itself. Raises AwsError."""
+    if caller is None:
+        now_s = int(process.clock.now())
+        expires_at_s = now_s + OPERATOR_SESSION_S
+        session = Session(
+            access_key_id="", kind=ROOT, role="", name="system", issued_at_s=now_s, expires_at_s=expires_at_s
+        )
+    else:
+        session = replace(caller.session, forwarded_source_ip=caller.source_ip, is_forwarded_from_tls=caller.is_tls)
+    session = replace(session, access_key_id=session.access_key_id or generate_access_key_id(os.urandom))
+    return mint(await get_session_keys(process), session, os.urandom)
+
+
+def create_service_session(directory: Directory, arn: str, service: str, source_arn: str, now_s: float) -> Session:
+    """Creates a session of the role `arn` for `service` and its resource, without credentials. Raises AwsError."""
+    caller = assuming.build_service_caller(service, now_s, by_tls=False, source_arn=source_arn)
+    return assuming.assume(directory, caller, assuming.AssumeRoleRequest(arn, "service"), "", now_s)
+
+
 def trusts_service(directory: Directory, arn: str, service: str, source_arn: str, now_s: float) -> bool:
     """Returns whether the role `arn` exists, and `service` may assume it for the resource `source_arn`."""
-    caller = assuming.build_service_caller(service, now_s, by_tls=False, source_arn=source_arn)
     try:
-        assuming.assume(directory, caller, assuming.AssumeRoleRequest(arn, "service"), "", now_s)
+        create_service_session(directory, arn, service, source_arn, now_s)
     except AwsError:
         return False
     return True

@@ -13,13 +13,14 @@ from sixfold_functions.iam.directory import ACCOUNT, Directory, Group, Role, Use
 from sixfold_functions.policy import arns, condition_keys, conditions, document
 from sixfold_functions.policy.wildcards import matches
 
-SERVICES = ("cloudwatch", "codecommit", "codedeploy", "codepipeline", "iam", "kms", "sts")
+SERVICES = ("cloudwatch", "codecommit", "codedeploy", "codepipeline", "iam", "kms", "lambda", "sts")
 _ACTIONS_WITHOUT_OPERATION = (
     "codecommit:GitPull",
     "codecommit:GitPush",
     "iam:PassRole",
     "kms:ReEncryptFrom",
     "kms:ReEncryptTo",
+    "lambda:InvokeFunction",
     "s3:GetObject",
     "s3:PutObject",
     "sixfold:BuildImage",

@@ -243,13 +243,14 @@ class KmsClient:
         request = self._build_signed_request("Decrypt", parameters | ({"KeyId": key_id} if key_id else {}), recipient)
         return signed_requests.unseal((await self._send(request)).sealed_plaintext, recipient, request)
 
-    async def create_key(self, *, alias: str = "", description: str = "") -> str:
+    async def create_key(self, *, alias: str = "", description: str = "", policy: str = "") -> str:
         """Creates a key, with an alias if `alias` is given. Returns the key's ARN. Raises KmsError or ReplyTimeoutError.
 
         As in AWS KMS, the key and the alias are created by two operations. If the second fails, the new key
         exists anyway, and the error's message contains the key's ARN.
         """
-        arn = (await self._send(self._build_signed_request("CreateKey", {"Description": description}))).key_id
+        parameters = {"Description": description} | ({"Policy": policy} if policy else {})
+        arn = (await self._send(self._build_signed_request("CreateKey", parameters))).key_id
         if not alias:
             return arn
         try:
@@ -264,6 +265,20 @@ class KmsClient:
         return (
             await self._send(self._build_signed_request("CreateAlias", {"AliasName": alias, "TargetKeyId": key_id}))
         ).key_id
+
+    async def grant_decrypt(self, key_id: str, grantee: str, context: Mapping[str, str], *, name: str) -> None:
+        """Lets the principal with the ARN `grantee` decrypt with exactly this context. A repeated call has no effect.
+
+        Raises KmsError or ReplyTimeoutError.
+        """
+        parameters = {
+            "KeyId": key_id,
+            "Name": name,
+            "GranteePrincipal": grantee,
+            "Operations": ["Decrypt"],
+            "Constraints": {"EncryptionContextEquals": _validate_context(context)},
+        }
+        await self._send(self._build_signed_request("CreateGrant", parameters))
 
     def _build_signed_request(
         self, operation: str, parameters: Mapping[str, Any], recipient: X25519PrivateKey | None = None

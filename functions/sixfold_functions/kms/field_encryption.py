@@ -17,7 +17,15 @@ from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
 from sixfold.single_flight import SingleFlightLock
 from sixfold.tls import trust
-from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
+from sixfold_functions.iam.client import (
+    CREDENTIALS_VARIABLE,
+    Credentials,
+    NoCredentialsError,
+    StsError,
+    assume_role,
+    fetch_operator_credentials,
+    read_credentials,
+)
 from sixfold_functions.kms import data_key_cache
 from sixfold_functions.kms.client import KmsClient, KmsError, ReplyTimeoutError
 
@@ -53,6 +61,8 @@ class Settings:
     role: str = ""
     token_file: Path | None = None
     gateway_url: str = ""
+    credentials_file: Path | None = None
+    """The credentials that the system renews for a released function or a build. Used if there is no `role`."""
 
 
 def read_settings(environment: Mapping[str, str]) -> Settings:
@@ -67,7 +77,9 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
             f"{PREFIX}ROLE and {PREFIX}TOKEN_FILE must be set together: the token is needed to assume the role; "
             f"found {'a role' if role else 'a token file'} only"
         )
+    credentials_file = environment.get(CREDENTIALS_VARIABLE, "")
     return Settings(
+        credentials_file=Path(credentials_file) if credentials_file else None,
         role=role,
         token_file=Path(token_file) if token_file else None,
         gateway_url=variables["GATEWAY_URL"],
@@ -122,6 +134,11 @@ class RoleKeys:
         return self._client
 
     async def _create_session(self) -> Credentials:
+        if self._settings.credentials_file is not None and not self._settings.role:
+            try:
+                return read_credentials(self._settings.credentials_file)
+            except NoCredentialsError as error:
+                raise encryption.KeyRejectedError(str(error), "AccessDeniedException") from error
         process = self._process
         recorded = system_file.read(process.data_dir)
         url = self._settings.gateway_url or (recorded.gateway_url if recorded is not None else "")

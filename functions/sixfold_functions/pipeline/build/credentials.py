@@ -1,19 +1,16 @@
 """Gives a build the credentials of its role, and access to the gateway even if it has no network.
 
-The credentials are in a file that AWS's SDKs read by `credential_process`. It is replaced after half of their lifetime,
-and deleted with the build's directory. If the build has a network of its own, the builder listens on the build's
-127.0.0.1 and passes each connection on to the gateway.
+The files with the credentials are deleted with the build's directory. If the build has a network of its own, the builder
+listens on the build's 127.0.0.1 and passes each connection on to the gateway.
 
-Source: AWS SDKs and Tools Reference Guide, "Process credential provider"; setns(2), ioctl_ns(2).
+Source: setns(2), ioctl_ns(2).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import datetime
 import os
-import shlex
 import socket
 import subprocess
 import sys
@@ -21,19 +18,16 @@ import threading
 from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
-import msgspec
-
 from sixfold import errors
 from sixfold.files import system_file
-from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import permission
 from sixfold_functions.pipeline.build.isolation import Isolation
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.model import Work
+from sixfold_functions.policy import trust_policy
 
 CONNECTIONS_MAX = 64
 SOURCE_ADDRESS = "127.0.0.2"
@@ -41,8 +35,7 @@ SOURCE_ADDRESS = "127.0.0.2"
 
 It keeps the gateway from mistaking a build for a local proxy or another local client.
 """
-_RETRY_S = 60.0
-_DIRECTORY, _FILE, _CA_FILE = "aws", "credentials.json", "ca.pem"
+_DIRECTORY = "aws"
 _HELPER_TIMEOUT_S = 60.0
 # Only a process with one thread can enter a user namespace. The socket stays in the build's network.
 _HELPER = """
@@ -89,65 +82,28 @@ async def serve_credentials(
             log.write_line("this build has no credentials: its builder runs apart from the gateway and the root key")
         yield {}
         return
-    variables = {"AWS_CONFIG_FILE": str(inside / "config"), "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
-    variables |= {"AWS_REGION": account.REGION, "AWS_DEFAULT_REGION": account.REGION, "AWS_SDK_LOAD_CONFIG": "1"}
+
+    async def issue() -> iam.Credentials:
+        session = await permission.assume_role(process, work)
+        assert session is not None
+        credentials = await iam.issue_for_service(process, session, trust_policy.PIPELINES, f"build-{work.run}"[:64])
+        log.mask(credentials.secret_access_key, credentials.session_token)
+        return credentials
+
+    def on_error(error: Exception) -> None:
+        log.write_line(f"the role's credentials were not renewed: {error}")
+
+    files = iam.serve_credentials(
+        process, isolation.directory / _DIRECTORY, visible_as=inside, gateway_url=url, issue=issue, on_error=on_error
+    )
     async with contextlib.AsyncExitStack() as exit_stack:
-        (isolation.directory / _DIRECTORY).mkdir()
-        # The build can replace the directory by a link, so it is opened before the first command.
-        directory = os.open(isolation.directory / _DIRECTORY, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        exit_stack.callback(os.close, directory)
-        os.fchmod(directory, 0o755)
-        _write(
-            directory, "config", f"[default]\ncredential_process = cat {shlex.quote(str(inside / _FILE))}\n".encode()
-        )
-        if bundle := trust.find_bundle(url, process.data_dir):
-            _write(directory, _CA_FILE, bundle.read_bytes())
-            variables["AWS_CA_BUNDLE"] = str(inside / _CA_FILE)
         try:
-            wait_s = await _issue(process, work, directory, log)
+            variables = await exit_stack.enter_async_context(files)
         except AwsError as error:
             raise CredentialsError(f"the role's credentials cannot be created: {error.message}") from error
-        renewal_task = asyncio.create_task(_renew(process, work, directory, log, wait_s))
-        exit_stack.push_async_callback(_cancel, {renewal_task})
         if init and isolation.own_loopback:
             url = await exit_stack.enter_async_context(_relay_gateway(process, url, init))
         yield variables | {"AWS_ENDPOINT_URL": url}
-
-
-async def _issue(process: Process, work: Work, directory: int, log: BuildLog) -> float:
-    """Writes new credentials of the build's role to a file in `directory`. Returns half of their lifetime in seconds."""
-    session = await permission.assume_role(process, work)
-    assert session is not None
-    role_credentials = await iam.issue_for_pipeline(process, session, f"build-{work.run}"[:64])
-    log.mask(role_credentials.secret_access_key, role_credentials.session_token)
-    document = {
-        "Version": 1,
-        "AccessKeyId": role_credentials.access_key_id,
-        "SecretAccessKey": role_credentials.secret_access_key,
-        "SessionToken": role_credentials.session_token,
-        "Expiration": datetime.datetime.fromtimestamp(role_credentials.expires_at_s, datetime.UTC),
-    }
-    _write(directory, _FILE, msgspec.json.encode(document))
-    return (role_credentials.expires_at_s - process.clock.now()) / 2
-
-
-async def _renew(process: Process, work: Work, directory: int, log: BuildLog, wait_s: float) -> None:
-    while True:
-        await process.clock.sleep(wait_s)
-        try:
-            wait_s = await _issue(process, work, directory, log)
-        except (errors.SixfoldError, AwsError, OSError) as error:
-            log.write_line(f"the role's credentials were not renewed: {error}")
-            wait_s = _RETRY_S
-
-
-def _write(directory: int, name: str, content: bytes) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink("partial", dir_fd=directory)  # left by a write that failed
-    with open(os.open("partial", os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=directory), "wb") as file:
-        os.fchmod(file.fileno(), 0o644)
-        file.write(content)
-    os.replace("partial", name, src_dir_fd=directory, dst_dir_fd=directory)
 
 
 @contextlib.asynccontextmanager

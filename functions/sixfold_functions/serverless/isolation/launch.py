@@ -34,11 +34,11 @@ DATA = "serverless/data"
 _SOCKET_DIRECTORY = Path("/run/sixfold-bus")
 _PASSED_ON = (
     *("TZ", "LANG", "LC_ALL", "SSL_CERT_FILE", "SSL_CERT_DIR"),
-    *(account.VARIABLE, "SIXFOLD_ZONE", "SIXFOLD_STOP_TIMEOUT", "SIXFOLD_OPEN_TIMEOUT", "SIXFOLD_CACHED_RUNS"),
+    *(account.VARIABLE, "SIXFOLD_ZONE", *variables.TUNABLE),
 )
 # bubblewrap starts outside the sandbox, where a variable such as LD_PRELOAD would run the application's code. So the
 # application's variables pass it as one value, and are unpacked inside.
-_PACKED = "PACKED_VARIABLES"
+_PACKED = "_PACKED_VARIABLES"
 _UNPACK = (
     f"import json,os,sys;os.environ.update(json.loads(os.environ.pop({_PACKED!r})));os.execv(sys.argv[1],sys.argv[1:])"
 )

@@ -1,16 +1,124 @@
-"""The IAM role of a version: who may choose it, and its session credentials."""
+"""The IAM role of a version: who may choose it, and its session credentials.
+
+Source: AWS Lambda Developer Guide, "Defining Lambda function permissions with an execution role".
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import NamedTuple
 
+import structlog
+
+from sixfold import errors
+from sixfold.files import system_file
+from sixfold.gateway.aws import account
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
+from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.model import Version
+
+SERVICE = "lambda.amazonaws.com"
+_ECHO_CHARS_MAX = 200
+_log = structlog.get_logger(__name__)
+
+
+class RoleError(errors.SixfoldError):
+    """A version cannot get the credentials of its role."""
+
+
+class RoleReference(NamedTuple):
+    """A role, and the unique id that tells it from a later role of the same name."""
+
+    arn: str
+    id: str
+
+
+def format_function_arn(application: str) -> str:
+    """Returns the ARN by which policies refer to an application."""
+    return f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{application}"
+
+
+async def resolve_role(call: iam.ApiCall, role: str, application: str) -> RoleReference:
+    """Returns the role with the name or ARN `role`, if the caller may pass it and it trusts the service.
+
+    Raises AwsError: AccessDeniedException, or InvalidParameterValueException.
+    """
+    directory, function_arn = await call.directory(), format_function_arn(application)
+    existing = directory.roles.get(role.rpartition("/")[2])
+    if role.startswith("arn:"):
+        arn = role
+    else:
+        arn = existing.arn if existing else iam.format_role_arn(role)
+    context = {"iam:PassedToService": (SERVICE,), "iam:AssociatedResourceArn": (function_arn,)}
+    await call.authorize(arn, action="iam:PassRole", tags=existing.event.tags if existing else (), context=context)
+    if existing is None or not iam.trusts_service(directory, arn, SERVICE, function_arn, call.now_s):
+        # Terraform recognises the first sentence, and tries again while a new role propagates.
+        raise AwsError(
+            "InvalidParameterValueException",
+            f"The role defined for the function cannot be assumed by Lambda. Expected a role {arn[:_ECHO_CHARS_MAX]} "
+            f"whose trust policy allows sts:AssumeRole for the service {SERVICE}.",
+        )
+    return RoleReference(arn, existing.unique_id)
+
+
+async def assume_role(process: Process, version: Version) -> iam.Session:
+    """Returns a session of the version's role, without credentials. Raises RoleError or BusError."""
+    directory, arn = await iam.read_directory(process), version.configuration.role_arn
+    role = directory.roles.get(arn.rpartition("/")[2])
+    if role is None or role.unique_id != version.configuration.role_id:
+        remark = " (the role of that name is a new one)" if role else ""
+        raise RoleError(f"the role {arn} was deleted{remark}; release a version with an existing role")
+    try:
+        source_arn = format_function_arn(version.application)
+        return iam.create_service_session(directory, arn, SERVICE, source_arn, process.clock.now())
+    except AwsError as error:
+        raise RoleError(
+            f"the role {arn} no longer trusts {SERVICE} for {version.application}; restore its trust policy, or release "
+            "a version with another role"
+        ) from error
+
+
+async def issue_credentials(process: Process, version: Version) -> iam.Credentials:
+    """Creates credentials of the version's role, and records that in the audit trail. Raises RoleError or BusError."""
+    session = await assume_role(process, version)
+    try:
+        return await iam.issue_for_service(process, session, SERVICE, version.application[:64])
+    except AwsError as error:
+        reason = error.__cause__ or error.message
+        raise RoleError(f"the credentials of the role {session.role} cannot be created: {reason}") from error
 
 
 @contextlib.asynccontextmanager
 async def serve_credentials(process: Process, version: Version, directory: Path) -> AsyncIterator[dict[str, str]]:
-    """Yields the environment variables with which AWS's SDKs find the credentials of the version's role."""
-    yield {}
+    """Yields the environment variables with which clients find the role's credentials, which are kept in `directory`.
+
+    Without a role, the variables keep clients from looking for other credentials. Raises RoleError, BusError or OSError.
+    """
+    variables = {"AWS_REGION": account.REGION, "AWS_DEFAULT_REGION": account.REGION}
+    variables |= {"AWS_EC2_METADATA_DISABLED": "true", iam.CREDENTIALS_VARIABLE: os.devnull}
+    if not version.configuration.role_arn:
+        yield variables
+        return
+    gateway_url = system_file.read_gateway_url(process.data_dir)
+    if gateway_url is None:
+        raise RoleError(f"a role needs the gateway, but none runs on {process.data_dir}; start it with `sixfold up`")
+
+    def on_error(error: Exception) -> None:
+        _log.error(
+            "the credentials of a released function were not renewed",
+            action="serverless.credentials",
+            application=version.application,
+            reason=str(error),
+        )
+
+    issue = functools.partial(issue_credentials, process, version)
+    aws_dir = directory / "aws"
+    async with iam.serve_credentials(
+        process, aws_dir, visible_as=aws_dir, gateway_url=gateway_url, issue=issue, on_error=on_error
+    ) as role_variables:
+        yield variables | role_variables

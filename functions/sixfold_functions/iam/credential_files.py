@@ -1,0 +1,139 @@
+"""Gives a sandboxed program the credentials of a role, in files that AWS's SDKs and Sixfold's clients read.
+
+The credentials are replaced after half of their lifetime. The SDKs read them again before they expire.
+
+Source: AWS SDKs and Tools Reference Guide, "Process credential provider".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import datetime
+import os
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import msgspec
+
+from sixfold import errors
+from sixfold.gateway.aws import account
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.tls import trust
+from sixfold_functions.iam.sts.sessions import Credentials
+
+CREDENTIALS_VARIABLE = "SIXFOLD_CREDENTIALS_FILE"
+"""File with the session credentials of this process's role. Sixfold sets it for builds and released functions."""
+CHECK_S = 60.0
+"""Interval at which the age of the credentials is checked, and a failed renewal is repeated. One long sleep would be
+late after the machine was suspended."""
+_FILE, _CA_FILE = "credentials.json", "ca.pem"
+
+
+class NoCredentialsError(errors.SixfoldError):
+    """This process has no role."""
+
+
+class _Document(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    version: int = 1
+    access_key_id: str
+    secret_access_key: str
+    session_token: str
+    expiration: datetime.datetime
+
+
+@contextlib.asynccontextmanager
+async def serve_credentials(
+    process: Process,
+    directory: Path,
+    *,
+    visible_as: Path,
+    gateway_url: str,
+    issue: Callable[[], Awaitable[Credentials]],
+    on_error: Callable[[Exception], None],
+) -> AsyncIterator[dict[str, str]]:
+    """Creates `directory`, and keeps valid credentials in it. Yields the environment variables that name its files.
+
+    The program sees the directory at `visible_as`. Raises the errors of the first `issue`, and OSError. `on_error` gets
+    those of renewals.
+    """
+
+    async def write_credentials() -> float:
+        """Returns the time at which they must be renewed."""
+        credentials = await issue()
+        document = _Document(
+            access_key_id=credentials.access_key_id,
+            secret_access_key=credentials.secret_access_key,
+            session_token=credentials.session_token,
+            expiration=datetime.datetime.fromtimestamp(credentials.expires_at_s, datetime.UTC),
+        )
+        _write(descriptor, _FILE, msgspec.json.encode(document))
+        return (process.clock.now() + credentials.expires_at_s) / 2
+
+    async def renew(renews_at_s: float) -> None:
+        while True:
+            await process.clock.sleep(CHECK_S)
+            try:
+                if process.clock.now() >= renews_at_s:
+                    renews_at_s = await write_credentials()
+            except (errors.SixfoldError, AwsError, OSError) as error:
+                on_error(error)
+
+    variables = {
+        "AWS_CONFIG_FILE": str(visible_as / "config"),
+        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "AWS_SDK_LOAD_CONFIG": "1",
+        "AWS_REGION": account.REGION,
+        "AWS_DEFAULT_REGION": account.REGION,
+        "AWS_ENDPOINT_URL": gateway_url,
+        CREDENTIALS_VARIABLE: str(visible_as / _FILE),
+    }
+    directory.mkdir()
+    # A build can replace the directory by a link, so it is opened before the program starts.
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        os.fchmod(descriptor, 0o755)
+        config = f"[default]\ncredential_process = cat {shlex.quote(variables[CREDENTIALS_VARIABLE])}\n"
+        _write(descriptor, "config", config.encode())
+        if bundle := trust.find_bundle(gateway_url, process.data_dir):
+            _write(descriptor, _CA_FILE, bundle.read_bytes())
+            variables["AWS_CA_BUNDLE"] = variables[trust.CA_FILE] = str(visible_as / _CA_FILE)
+        renewal_task = asyncio.create_task(renew(await write_credentials()))
+        try:
+            yield variables
+        finally:
+            renewal_task.cancel()
+            await asyncio.gather(renewal_task, return_exceptions=True)
+    finally:
+        os.close(descriptor)
+
+
+def read_credentials(path: Path | None = None) -> Credentials:
+    """Returns the current credentials of this process's role. Read them again before they expire.
+
+    The default of `path` is `SIXFOLD_CREDENTIALS_FILE`. Raises NoCredentialsError.
+    """
+    try:
+        content = (path or Path(os.environ[CREDENTIALS_VARIABLE])).read_bytes()
+        document = msgspec.json.decode(content, type=_Document)
+    except (KeyError, OSError, msgspec.DecodeError):
+        raise NoCredentialsError(
+            f"expected the credentials of a role in {CREDENTIALS_VARIABLE}, found none; release the function with a role"
+        ) from None
+    return Credentials(
+        access_key_id=document.access_key_id,
+        secret_access_key=document.secret_access_key,
+        session_token=document.session_token,
+        expires_at_s=int(document.expiration.timestamp()),
+    )
+
+
+def _write(directory: int, name: str, content: bytes) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink("partial", dir_fd=directory)  # left by a write that failed
+    with open(os.open("partial", os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=directory), "wb") as file:
+        os.fchmod(file.fileno(), 0o644)
+        file.write(content)
+    os.replace("partial", name, src_dir_fd=directory, dst_dir_fd=directory)
