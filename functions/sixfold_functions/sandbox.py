@@ -110,10 +110,19 @@ def unavailable_reason() -> str:
     return ""
 
 
-def security_warning() -> str:
+def get_hooks_warning() -> str:
     """Returns the warning that `sixfold up` prints if deployment hooks have no sandbox. Empty if they have one."""
+    return _format_warning("deployment hooks")
+
+
+def get_functions_warning() -> str:
+    """Returns the warning that `sixfold up` prints if released functions have no sandbox. Empty if they have one."""
+    return _format_warning("released functions")
+
+
+def _format_warning(programs: str) -> str:
     reason = unavailable_reason()
-    return reason and f"deployment hooks have no sandbox on this machine and can read all that this user can: {reason}"
+    return reason and f"{programs} have no sandbox on this machine and can read all that this user can: {reason}"
 
 
 def describe_exit(code: int, *, sandboxed: bool) -> str:

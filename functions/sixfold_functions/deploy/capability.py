@@ -34,7 +34,7 @@ capability = Capability(
     routes="sixfold_functions.deploy.routes:routes",
     panels=("sixfold_functions.deploy.api.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
-    security_warning="sixfold_functions.sandbox:security_warning",
+    security_warning="sixfold_functions.sandbox:get_hooks_warning",
     state_files=(
         "sixfold_functions.deploy.agent.state_directory:HANDLED",
         "sixfold_functions.deploy.agent.state_directory:JOURNAL",

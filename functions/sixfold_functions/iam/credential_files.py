@@ -26,6 +26,8 @@ from sixfold_functions.iam.sts.sessions import Credentials
 
 CREDENTIALS_VARIABLE = "SIXFOLD_CREDENTIALS_FILE"
 """File with the session credentials of this process's role. Sixfold sets it for builds and released functions."""
+RENEWAL_SHARE = 0.5
+"""The share of their lifetime after which credentials are replaced."""
 CHECK_S = 60.0
 """Interval at which the age of the credentials is checked, and a failed renewal is repeated. One long sleep would be
 late after the machine was suspended."""
@@ -59,6 +61,7 @@ async def serve_credentials(
     The program sees the directory at `visible_as`. Raises the errors of the first `issue`, and OSError. `on_error` gets
     those of renewals.
     """
+    bundle = trust.find_bundle(gateway_url, process.data_dir)
 
     async def write_credentials() -> float:
         """Returns the time at which they must be renewed."""
@@ -70,7 +73,10 @@ async def serve_credentials(
             expiration=datetime.datetime.fromtimestamp(credentials.expires_at_s, datetime.UTC),
         )
         _write(descriptor, _FILE, msgspec.json.encode(document))
-        return (process.clock.now() + credentials.expires_at_s) / 2
+        if bundle:
+            _write(descriptor, _CA_FILE, bundle.read_bytes())
+        now_s = process.clock.now()
+        return now_s + (credentials.expires_at_s - now_s) * RENEWAL_SHARE
 
     async def renew(renews_at_s: float) -> None:
         while True:
@@ -90,16 +96,15 @@ async def serve_credentials(
         "AWS_ENDPOINT_URL": gateway_url,
         CREDENTIALS_VARIABLE: str(visible_as / _FILE),
     }
-    directory.mkdir()
+    if bundle:
+        variables["AWS_CA_BUNDLE"] = variables[trust.CA_FILE] = str(visible_as / _CA_FILE)
+    os.mkdir(directory)
     # A build can replace the directory by a link, so it is opened before the program starts.
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         os.fchmod(descriptor, 0o755)
         config = f"[default]\ncredential_process = cat {shlex.quote(variables[CREDENTIALS_VARIABLE])}\n"
         _write(descriptor, "config", config.encode())
-        if bundle := trust.find_bundle(gateway_url, process.data_dir):
-            _write(descriptor, _CA_FILE, bundle.read_bytes())
-            variables["AWS_CA_BUNDLE"] = variables[trust.CA_FILE] = str(visible_as / _CA_FILE)
         renewal_task = asyncio.create_task(renew(await write_credentials()))
         try:
             yield variables

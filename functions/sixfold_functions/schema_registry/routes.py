@@ -18,6 +18,7 @@ from sixfold import publisher
 from sixfold.bus.base import RecordTooLargeError
 from sixfold.gateway import Gateway, Route
 from sixfold.process import Process
+from sixfold.schema_registry.settings import CREDENTIAL_KIND
 from sixfold_events.types.schema_registry import SchemaRegistered, SubjectVersion
 from sixfold_functions.schema_registry import errors
 from sixfold_functions.schema_registry import subjects as subject_rules
@@ -247,6 +248,7 @@ def routes(gateway: Gateway) -> Sequence[Route]:
             path=PREFIX + path,
             endpoint=create_endpoint(handlers),
             methods=tuple(handlers),
+            allow=("operator", CREDENTIAL_KIND),
             body_bytes_max=2 * SCHEMA_BYTES_MAX,
         )
         for path, handlers in api.build_routes().items()

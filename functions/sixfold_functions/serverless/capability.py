@@ -10,6 +10,7 @@ capability = Capability(
     needs=("iam", "kms"),
     extra="services",
     needs_linux=True,
+    security_warning="sixfold_functions.sandbox:get_functions_warning",
     stores=(
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
         Store("topic", "serverless.status", "one record for each released function"),

@@ -16,6 +16,8 @@ E = TypeVar("E", bound=enum.Enum)
 
 EMBEDDED = "embedded:"
 """The registry of the running gateway, used with the bootstrap credential."""
+CREDENTIAL_KIND = "registry"
+"""The kind of the credential that opens the gateway's registry and nothing else. Released functions get it."""
 PREFIX = "SIXFOLD_REGISTRY_"
 VARIABLES = {
     "URL": "URL of the registry; several with commas between them. `embedded:` is the registry of the running gateway. "

@@ -16,6 +16,8 @@ from sixfold_functions.kms.operations import keys
 
 ALIASES_MAX = 50
 """AWS's limit per key."""
+SYSTEM_PREFIX = "alias/sixfold/"
+"""Aliases of the keys that services create. A user who could create one would choose the key of other users' secrets."""
 
 
 def validate_alias(alias: str) -> str:
@@ -59,6 +61,10 @@ def build_alias_event(call: Call, alias: str, key_id: str) -> AliasChanged:
 
     Raises AwsError if the caller lacks permission, the alias exists, or the key has too many aliases.
     """
+    if alias.startswith(SYSTEM_PREFIX) and call.caller.kind != "Root":
+        raise AwsError(
+            "NotAuthorizedException", f"Aliases that begin with {SYSTEM_PREFIX} are reserved for the system."
+        )
     _authorize(call, alias)
     region = call.region
     if alias in region.aliases:

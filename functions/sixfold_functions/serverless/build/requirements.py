@@ -5,7 +5,6 @@ Sources: pip's "Requirements File Format"; the PyPA's specifications of `pyproje
 
 from __future__ import annotations
 
-
 import importlib.metadata
 import os
 import platform

@@ -14,10 +14,12 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import bus, errors
-from sixfold.files import private_files
+from sixfold import bus, credentials, errors
+from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
+from sixfold.schema_registry.client import EMBEDDED_PATH
+from sixfold.tls import trust
 
 REFRESH_S = 10.0
 _SECRETS = ("_PASSWORD", "_SECRET", "_TOKEN")
@@ -51,10 +53,7 @@ async def _refresh(process: Process, directory: Path) -> None:
 
 def _copy_settings(process: Process, directory: Path) -> dict[str, str]:
     settings = bus.read_variables(process.bus_url, process.data_dir)
-    for suffix in registry_settings.VARIABLES:
-        name = registry_settings.PREFIX + suffix
-        if value := os.environ.get(name, "").strip():
-            settings[name] = value
+    settings |= {registry_settings.PREFIX + name: value for name, value in _read_registry(process.data_dir).items()}
     environment = {}
     for name, value in settings.items():
         if name.endswith("_FILE"):
@@ -64,6 +63,19 @@ def _copy_settings(process: Process, directory: Path) -> dict[str, str]:
         else:
             environment[name] = value
     return environment
+
+
+def _read_registry(data_dir: Path) -> dict[str, str]:
+    """Returns the registry's settings. The gateway's registry gets its own credential instead of the operator's."""
+    values = {name: os.environ.get(registry_settings.PREFIX + name, "").strip() for name in registry_settings.VARIABLES}
+    if values["URL"] == registry_settings.EMBEDDED:
+        gateway_url = system_file.read_gateway_url(data_dir)
+        if gateway_url is None:
+            raise errors.UsageError(f"no gateway with a schema registry runs on {data_dir}; start it with `sixfold up`")
+        token_file = credentials.create(data_dir, kind=registry_settings.CREDENTIAL_KIND, name="serverless")
+        values |= {"URL": gateway_url + EMBEDDED_PATH, "TOKEN": "", "TOKEN_FILE": str(token_file)}
+        values["CA_FILE"] = str(trust.find_bundle(gateway_url, data_dir) or "")
+    return {name: value for name, value in values.items() if value}
 
 
 def _read(name: str, path: Path) -> bytes:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sixfold import bus, platform
-from sixfold.files import private_files
+from sixfold.files import private_files, system_file
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.gateway.aws import account
 from sixfold.process import Process
@@ -71,6 +71,7 @@ async def open_launch(
     """
     platform.require_procfs("a released function")  # otherwise its memory limit would not hold
     system_dir = process.data_dir.resolve()
+    has_bus = not version.configuration.runtime  # a handler of Lambda gets its events from the host
     own_variables = await variables.decrypt_variables(process, version)
     async with contextlib.AsyncExitStack() as stack:
         directory = await stack.enter_async_context(_reserve_directory(system_dir / LAUNCHES))
@@ -79,7 +80,8 @@ async def open_launch(
         for path in (temporary, settings_dir, data_dir):
             private_files.make_directory(path)
 
-        owner_socket = bus.get_owner_socket(process.bus_url, process.data_dir)
+        bus_url = process.bus_url if has_bus else system_file.NO_BUS_URL
+        owner_socket = bus.get_owner_socket(bus_url, process.data_dir)
         wrapper = await asyncio.to_thread(
             sandbox.build_wrapper,
             system_dir,
@@ -94,13 +96,14 @@ async def open_launch(
         )
         if owner_socket and wrapper:
             owner_socket = _SOCKET_DIRECTORY / owner_socket.name
-        bus_url = f"embedded:{owner_socket}" if owner_socket else process.bus_url
+        bus_url = f"embedded:{owner_socket}" if owner_socket else bus_url
 
         home = "/tmp" if wrapper else str(temporary)  # noqa: S108 (the sandbox's own)
         environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
         environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
-        environment |= await stack.enter_async_context(client_settings.serve_settings(process, settings_dir))
+        if has_bus:
+            environment |= await stack.enter_async_context(client_settings.serve_settings(process, settings_dir))
         environment |= await stack.enter_async_context(role.serve_credentials(process, version, settings_dir))
         command = installation.python
         if own_variables:

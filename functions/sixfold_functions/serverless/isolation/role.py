@@ -50,11 +50,9 @@ async def resolve_role(call: iam.ApiCall, role: str, application: str) -> RoleRe
     """
     directory, function_arn = await call.directory(), format_function_arn(application)
     existing = directory.roles.get(role.rpartition("/")[2])
-    if role.startswith("arn:"):
-        arn = role
-    else:
-        arn = existing.arn if existing else iam.format_role_arn(role)
-    context = {"iam:PassedToService": (SERVICE,), "iam:AssociatedResourceArn": (function_arn,)}
+    arn_by_name = existing.arn if existing else iam.format_role_arn(role)
+    arn = role if role.startswith("arn:") else arn_by_name
+    context = {"iam:PassedToService": (SERVICE,)}
     await call.authorize(arn, action="iam:PassRole", tags=existing.event.tags if existing else (), context=context)
     if existing is None or not iam.trusts_service(directory, arn, SERVICE, function_arn, call.now_s):
         # Terraform recognises the first sentence, and tries again while a new role propagates.

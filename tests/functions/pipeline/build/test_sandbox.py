@@ -23,6 +23,7 @@ from tests.support import leftovers, users
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions import sandbox
 from sixfold_functions.git.client import GitRepositories
+from sixfold_functions.iam import credential_files
 from sixfold_functions.pipeline.build import build_user, builder, isolation, processes
 
 pytestmark = pytest.mark.needs("bwrap")
@@ -167,9 +168,8 @@ async def test_aws_sdks_find_the_credentials_and_no_other_process_sees_them(mach
 
 
 async def test_credentials_are_renewed_while_the_build_runs(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = machine.harness.clock
-    sleep = clock.sleep
-    monkeypatch.setattr(type(clock), "sleep", lambda _, seconds: sleep(0.1 if 900 < seconds <= 1800 else seconds))
+    monkeypatch.setattr(credential_files, "CHECK_S", 0.1)
+    monkeypatch.setattr(credential_files, "RENEWAL_SHARE", 0)
     await machine.allow()
     wait = "cp ../aws/credentials.json old; while cmp -s ../aws/credentials.json old; do sleep 0.02; done"
     async with machine.gateway():
