@@ -27,7 +27,7 @@ from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
-from sixfold_functions import sandbox
+from sixfold_functions import process_memory, sandbox
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, permission
 from sixfold_functions.pipeline.build import (
@@ -497,7 +497,7 @@ class Build:
         if len(members) > isolation.PROCESSES_MAX:
             reason = f"the build had more than {isolation.PROCESSES_MAX} processes"
             raise BuildError(f"{self._activity} was stopped: {reason}", "ProcessLimitExceeded")
-        if processes.exceeds_memory(members, memory_mb * _MIB):
+        if process_memory.measure_bytes(members, exact_above_bytes=memory_mb * _MIB) > memory_mb * _MIB:
             reason = f"the build used more than memory_mb: {memory_mb}"
             raise BuildError(f"{self._activity} was stopped: {reason}", "MemoryLimitExceeded")
 

@@ -13,6 +13,7 @@ import stat
 from collections.abc import Iterable
 
 from sixfold import platform
+from sixfold_functions.process_memory import read_fields
 
 MARK = "SIXFOLD_ACTION_EXECUTION"
 """Id of the action execution, set for all processes that a build starts, so that they can be found and ended."""
@@ -53,7 +54,7 @@ def find_init(run: str, starter: int) -> int | None:
 
 def _find_first_init(pids: Iterable[int]) -> int | None:
     for pid in pids:
-        numbers = _read_fields(pid, "status").get(b"NSpid", [])
+        numbers = read_fields(pid, "status").get(b"NSpid", [])
         if len(numbers) > 1 and numbers[-1] == b"1":
             return pid
     return None
@@ -65,7 +66,7 @@ def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
     for pid in _list_pids():
         if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
             children[int(fields[1])].append(pid)
-        if uid is not None and _read_fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
+        if uid is not None and read_fields(pid, "status").get(b"Uid", [])[:1] == [b"%d" % uid]:
             pids.add(pid)
     pending = list(pids)
     while pending:
@@ -73,23 +74,6 @@ def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
         pids.update(child_pids)
         pending += child_pids
     return sorted(pids)
-
-
-def exceeds_memory(pids: Iterable[int], bytes_max: int) -> bool:
-    """Returns whether the processes together use more than `bytes_max` of memory.
-
-    The page cache does not count, and shared pages count once.
-    """
-    resident = {pid: _sum_bytes(_read_fields(pid, "status"), b"RssAnon", b"RssShmem", b"VmSwap") for pid in pids}
-    if sum(resident.values()) <= bytes_max:
-        return False
-    # Read proportional sizes (PSS) only now, because the kernel needs much longer for them.
-    shares = {pid: _read_fields(pid, "smaps_rollup") for pid in resident}
-    sizes = (
-        _sum_bytes(fields, b"Pss_Anon", b"Pss_Shmem", b"SwapPss") if b"Pss_Anon" in fields else resident[pid]
-        for pid, fields in shares.items()
-    )
-    return sum(sizes) > bytes_max
 
 
 def measure_unlinked_bytes(pids: Iterable[int]) -> int:
@@ -107,12 +91,3 @@ def measure_unlinked_bytes(pids: Iterable[int]) -> int:
 
 def _list_pids() -> list[int]:
     return [pid for pid in platform.process_ids() if pid != os.getpid()]
-
-
-def _read_fields(pid: int, name: str) -> dict[bytes, list[bytes]]:
-    lines = platform.read_process_file(pid, name).split(b"\n")
-    return {key: rest.split() for key, _, rest in (line.partition(b":") for line in lines)}
-
-
-def _sum_bytes(fields: dict[bytes, list[bytes]], *keys: bytes) -> int:
-    return sum(int(fields[key][0]) * 1024 for key in keys if key in fields)
