@@ -32,8 +32,7 @@ async def enforce_limit(clock: Clock, pid: int, memory_mb: int, *, exempt: Colle
     Cancel it when the process has ended. `exempt` may change meanwhile, and has descendants with a limit of their own.
     """
     bytes_max = memory_mb * _MIB
-    with contextlib.suppress(OSError):
-        platform.process_path(pid, "oom_score_adj").write_text("1000")
+    _prefer_for_oom_killer(pid)
 
     def measure() -> tuple[list[int], int]:
         pids = _list_tree(pid, exempt)
@@ -58,3 +57,8 @@ def _list_tree(root_pid: int, exempt: Collection[int]) -> list[int]:
                 children = map(int, platform.read_process_file(pid, f"task/{thread}/children").split())
                 pids += [child for child in children if child not in exempt]
     return pids
+
+
+def _prefer_for_oom_killer(pid: int) -> None:
+    with contextlib.suppress(OSError), open(platform.process_path(pid, "oom_score_adj"), "w") as file:
+        file.write("1000")
