@@ -139,6 +139,14 @@ class Tiles(_Tagged):
     tiles: Sequence[Tile]
 
 
+class Grid(_Tagged):
+    """Many small boxes under one title, such as the partitions of a topic. `caption` follows the title."""
+
+    title: str
+    tiles: Sequence[Tile]
+    caption: str = ""
+
+
 class DescriptionList(_Tagged):
     """A list of names and their values on a page. Entries with an empty value are not shown."""
 
@@ -384,7 +392,7 @@ class Toolbar(_Tagged):
 
 
 Block: TypeAlias = (Tiles | DescriptionList | Table | Text | Note | Search | Stages | Quorum | Graph | Chart) | (
-    Source | Document | Directory | Toolbar | Tree | Timeline
+    Source | Document | Directory | Toolbar | Tree | Timeline | Grid
 )
 
 

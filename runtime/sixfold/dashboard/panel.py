@@ -16,6 +16,8 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.types import Message
 
+from sixfold import capability
+from sixfold.catalog import Catalog
 from sixfold.dashboard.blocks import Action, Cell, Page, Tone
 from sixfold.gateway.aws import account, endpoint, service, validation
 from sixfold.gateway.aws.errors import AwsError
@@ -51,6 +53,13 @@ class Panel:
     """The resource of `permission`."""
     notices: Callable[[View], Awaitable[Sequence[Sequence[Cell]]]] | None = None
     """Returns overview rows for things that need attention. Each has a status, a subject, a detail and actions."""
+    describe_function: Callable[[View, str], Awaitable[Cell]] | None = None
+    """Returns a line for the page of the function with this name; None if the panel knows nothing about it."""
+
+
+def load_panels(catalog: Catalog) -> list[Panel]:
+    """Returns the panels of the installed capabilities."""
+    return [capability.resolve(name) for installed in catalog.capabilities for name in installed.panels]
 
 
 class View:

@@ -36,7 +36,7 @@ from sixfold.dashboard.blocks import (
     Time,
     link,
 )
-from sixfold.dashboard.panel import Panel, View
+from sixfold.dashboard.panel import Panel, View, load_panels
 from sixfold.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
@@ -427,7 +427,7 @@ async def _show_function(
         page_blocks.append(Note(status.reason, "bad"))
     if status.breaker in ("open", "half-open"):
         page_blocks.append(Note(f"Its circuit breaker is {status.breaker}.", "warning"))
-    page_blocks.append(Tiles(tiles))
+    page_blocks += [*await _collect_descriptions(view, status.name), Tiles(tiles)]
     if tab == "lag":
         topics = [name for name in (*entry.consumes, f"{status.name}.retry") if name in snapshot.topics]
         page_blocks.append(await lag.build_table(view, status.name, topics))
@@ -452,6 +452,12 @@ async def _show_function(
     if view.query.get("text"):  # each update would search the tables again
         page.refresh_s = None
     return page
+
+
+async def _collect_descriptions(view: View, function: str) -> list[Note]:
+    """Returns what the panels of capabilities say about a function."""
+    describers = [panel.describe_function for panel in load_panels(view.context.catalog) if panel.describe_function]
+    return [Note(line) for describe in describers if (line := await describe(view, function))]
 
 
 async def _list_function_notices(view: View) -> list[Sequence[Cell]]:

@@ -22,11 +22,11 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from sixfold import capability, errors, sigv4
+from sixfold import errors, sigv4
 from sixfold.credentials import Principal
 from sixfold.dashboard import panels, tokens
 from sixfold.dashboard.blocks import Note, Page
-from sixfold.dashboard.panel import Panel, View
+from sixfold.dashboard.panel import Panel, View, load_panels
 from sixfold.files import private_files
 from sixfold.gateway import auth, problems
 from sixfold.gateway.aws import account
@@ -98,10 +98,7 @@ class Dashboard:
 
     @functools.cached_property
     def _panels(self) -> dict[str, Panel]:
-        references = (
-            name for installed_capability in self._context.catalog.capabilities for name in installed_capability.panels
-        )
-        all_panels: list[Panel] = [*panels.PANELS, *map(capability.resolve, references)]
+        all_panels = [*panels.PANELS, *load_panels(self._context.catalog)]
         all_panels.insert(0, panels.build_overview(tuple(all_panels)))
         groups = list(dict.fromkeys((*_GROUPS, *(panel.group for panel in all_panels))))
         all_panels.sort(key=lambda panel: (groups.index(panel.group), panel.order))

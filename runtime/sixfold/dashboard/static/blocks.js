@@ -181,6 +181,8 @@ const descriptions = (facts) => html("dl", { class: "facts" }, Object.entries(fa
 export const BLOCKS = {
   tiles: ({ tiles }) => html("dl", { class: "tiles" }, tiles.map(({ label, value, tone }) =>
     html("div", { class: `card ${tone ?? ""}` }, html("dt", {}, label), html("dd", {}, cell(value) || "–")))),
+  grid: ({ title, tiles, caption }) => card(title, caption && html("span", {}, caption), html("dl", { class: "grid" }, tiles.map(({ label, value, tone }) =>
+    html("div", { class: tone }, html("dt", {}, label), html("dd", {}, cell(value)))))),
   descriptionlist: ({ title, facts }) => card(title, false, descriptions(facts)),
   note: ({ text: content, tone }) => html("p", { class: `note ${tone ?? ""}` }, cell(content)),
   search: searchForm,
