@@ -151,7 +151,7 @@ bench-dashboard: $(STAMP) ## Measure the dashboard's first view and its CPU time
 	$(BIN)/python -m bench.dashboard
 
 screenshots: $(STAMP) ## Regenerate the pictures of the dashboard in docs/images, by running its tests in Chromium
-	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py
+	SCREENSHOTS=docs/images $(BIN)/python -m pytest tests/dashboard/test_browser.py tests/dashboard/test_workflows.py tests/dashboard/test_releases.py
 
 size: $(STAMP) ## Measure memory and CPU time of an idle system, its start, and the command line (3 minutes)
 	$(BIN)/python -m bench.size $(ONLY)

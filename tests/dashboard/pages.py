@@ -23,6 +23,11 @@ def sign_token(system: System, secret: str = "", *, age_s: int = 0, **claims: An
     return tokens.sign(tokens.Claims(signed_s=int(system.clock.now()) - age_s, **fields), secret or read_secret(system))
 
 
+async def sign_token_of_role(system: System, name: str) -> str:
+    keys = await system.assume(name)
+    return sign_token(system, keys.secret_access_key, access_key=keys.access_key_id, session_token=keys.session_token)
+
+
 async def send(system: System, method: str, path: str, token: str, body: object = None) -> httpx.Response:
     async with system.http() as http:
         return await http.request(

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 from tests.dashboard import shop
-from tests.dashboard.pages import fetch_page, find_actions, read_secret, send, sign_token
+from tests.dashboard.pages import fetch_page, find_actions, read_secret, send, sign_token, sign_token_of_role
 from tests.functions.kms.local_system import System, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
@@ -77,12 +77,7 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
 
 async def as_role(system: System, name: str, actions: list[str], *more: dict[str, Any]) -> str:
     await system.put_role(name, [{"Effect": "Allow", "Action": actions, "Resource": "*"}, *more])
-    return await create_session(system, name)
-
-
-async def create_session(system: System, name: str) -> str:
-    keys = await system.assume(name)
-    return sign_token(system, keys.secret_access_key, access_key=keys.access_key_id, session_token=keys.session_token)
+    return await sign_token_of_role(system, name)
 
 
 async def codecommit(system: System, operation: str, **parameters: Any) -> Any:
@@ -299,7 +294,7 @@ async def test_a_pull_request_can_be_closed(system: System) -> None:
 async def test_a_caller_cannot_fill_the_disk_with_spent_tokens(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "REVOKED_PER_CALLER_MAX", 1)
     closed = [await as_role(system, name, ["sts:*"]) for name in ("flooder", "bystander")]
-    closed.insert(1, await create_session(system, "flooder"))
+    closed.insert(1, await sign_token_of_role(system, "flooder"))
     assert [(await send(system, "DELETE", "session", token)).status_code for token in closed] == [204, 429, 204]
 
 

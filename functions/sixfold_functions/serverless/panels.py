@@ -1,0 +1,347 @@
+"""The dashboard's panel for released applications: their workers, versions and releases, and a running canary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sixfold.dashboard import blocks, panels
+from sixfold.dashboard.blocks import (
+    Action,
+    Block,
+    Cell,
+    Code,
+    DescriptionList,
+    Link,
+    Note,
+    Page,
+    Status,
+    Table,
+    Tile,
+    Time,
+    link,
+)
+from sixfold.dashboard.panel import Panel, View
+from sixfold.gateway.problems import Problem
+from sixfold_functions.iam import client as iam
+from sixfold_functions.serverless import changes, client
+from sixfold_functions.serverless.canary.partitions import select_partitions
+from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.model import (
+    LATEST,
+    LIVE,
+    Alias,
+    Application,
+    FunctionStatus,
+    Release,
+    ReleaseState,
+    Version,
+)
+from sixfold_functions.serverless.release import plan
+
+NAME = "releases"
+APPLICATIONS_MAX = 200
+VERSIONS_MAX = 100
+PARTITIONS_MAX = 128
+_READ = "lambda:GetFunction"
+_REASON_CHARS_MAX = 300
+_STATES = {
+    ReleaseState.CHECKING: Status("Checking", "busy"),
+    ReleaseState.CANARY: Status("Canary", "busy"),
+    ReleaseState.SHIFTING: Status("Taking over", "busy"),
+    ReleaseState.ROLLING_BACK: Status("Rolling back", "warning"),
+    ReleaseState.RELEASED: Status("Released", "good"),
+    ReleaseState.REJECTED: Status("Rejected", "bad"),
+    ReleaseState.ROLLED_BACK: Status("Rolled back", "warning"),
+    ReleaseState.UNCHANGED: Status("Unchanged"),
+    ReleaseState.CHECKED: Status("Checked", "good"),
+}
+
+
+def _format_version(number: int | None) -> str:
+    return "" if number is None else "$LATEST" if number == LATEST else f"version {number}"
+
+
+def _link_application(name: str) -> Link:
+    return link(name, NAME, name=name)
+
+
+def _link_release(release: Release) -> Link:
+    text = "Rollback to" if release.is_rollback else "Release of"
+    subject = _format_version(release.number) or "new code"
+    return link(f"{text} {subject}", NAME, name=release.application, release=release.id)
+
+
+async def _is_allowed(view: View, action: str, application: Application) -> bool:
+    return await view.is_allowed(action, client.format_arn(application.name), application.tags)
+
+
+async def _list_applications(view: View, catalog: Catalog) -> Sequence[Application]:
+    applications = [application for _, application in sorted(catalog[APPLICATIONS].items())]
+    visible = [application for application in applications if await _is_allowed(view, _READ, application)]
+    return view.limit(visible, APPLICATIONS_MAX, f"of {len(visible):,} applications")
+
+
+async def _list_functions(view: View, application: str) -> list[FunctionStatus]:
+    functions = (await STATUS.read(view.process))[FUNCTIONS]
+    return [status for _, status in sorted(functions.items()) if status.application == application]
+
+
+def _to_status(function: FunctionStatus) -> Status:
+    states = {worker.state for worker in function.workers}
+    if function.problem or "waiting" in states:
+        return Status("failing", "bad")
+    if function.sleep is not None:
+        return Status("sleeping")
+    return blocks.status(next((state for state in ("running", "starting", "stopping") if state in states), "stopped"))
+
+
+def _describe_problem(function: FunctionStatus) -> str:
+    reasons = dict.fromkeys((function.problem, *(worker.reason for worker in function.workers)))
+    return blocks.shorten("; ".join(filter(None, reasons)), _REASON_CHARS_MAX)
+
+
+async def _build_rollback_actions(view: View, catalog: Catalog, application: Application) -> list[Action]:
+    """Returns a button that aborts the open release, or else returns to the version before."""
+    name, alias = application.name, catalog.get_alias(application.name, LIVE)
+    if application.kind != "module" or alias is None or not await _is_allowed(view, "lambda:UpdateAlias", application):
+        return []
+    release, number = plan.find_open_release(catalog, name), None
+    if release is not None and (release.is_rollback or release.reason):
+        return []
+    if release is not None:
+        question = f"End the running release of {name}, and undo it?"
+    elif alias.canary is not None or alias.previous_numbers:
+        number = alias.number if alias.canary else alias.previous_numbers[0]
+        question = f"Roll {name} back to version {number}?"
+    else:
+        return []
+
+    async def roll_back(_text: str) -> str:
+        recorder = iam.CallRecorder(view.process, "/serverless")
+        call = iam.ApiCall(view.process, view.build_call("lambda", "UpdateAlias", FunctionName=name), recorder)
+        await client.start_rollback(call, name, number=number)
+        return f"The rollback of {name} has started."
+
+    about = release.id if release else f"{application.id} {alias.revision}"
+    question += " The rows and events that the newer version has written remain."
+    return [view.action("Roll back", roll_back, about=about, confirm=question, tone="bad")]
+
+
+async def _render(view: View) -> Page:
+    catalog = await STORE.read(view.process)
+    if not (name := view.query.get("name")):
+        return await _render_list(view, catalog)
+    application = catalog[APPLICATIONS].get(name)
+    await view.require(_READ, client.format_arn(name), application.tags if application else ())
+    if application is None:
+        raise Problem(404, f"there is no application {name[:200]!r}; the panel Releases lists all")
+    if not (release_id := view.query.get("release")):
+        return await _render_application(view, catalog, application)
+    release = catalog[RELEASES].get(release_id)
+    if release is None or release.application != name:
+        raise Problem(404, f"{name} has no such release; only its last {changes.RELEASES_MAX} are kept")
+    return await _render_release(view, catalog, application, release)
+
+
+async def _render_list(view: View, catalog: Catalog) -> Page:
+    rows: list[Sequence[Cell]] = []
+    for application in await _list_applications(view, catalog):
+        alias = catalog.get_alias(application.name, LIVE)
+        functions = await _list_functions(view, application.name)
+        releases = changes.list_releases(catalog, application.name)
+        rows.append(
+            (
+                _link_application(application.name),
+                _format_version(alias.number if alias else None),
+                [*{status.text: status for status in map(_to_status, functions)}.values()],
+                sum(len(function.workers) for function in functions),
+                [_STATES[releases[0].state], _link_release(releases[0])] if releases else None,
+                [*await _build_rollback_actions(view, catalog, application)],
+            )
+        )
+    columns = ("Application", "Live", "Functions", "Workers", "Last release", "Actions")
+    return Page("Releases", [Table("", columns, rows, "No applications. Release one with: sixfold release app.py")])
+
+
+async def _render_application(view: View, catalog: Catalog, application: Application) -> Page:
+    name = application.name
+    releases = changes.list_releases(catalog, name)
+    page_blocks: list[Block] = []
+    if releases and releases[0].state == ReleaseState.CANARY:
+        page_blocks += await _render_canary(view, catalog, releases[0])
+        page_blocks.append(_build_comparison_table(releases[0]))
+    versions = _build_versions_table(view, catalog, name)
+    if application.kind == "module":
+        page_blocks += [await _build_functions_table(view, name), versions, _build_releases_table(releases)]
+    else:
+        page_blocks += [Note("This function was created through Lambda's API. Change it with `aws lambda`."), versions]
+    status = _STATES[releases[0].state] if releases else None
+    actions = await _build_rollback_actions(view, catalog, application)
+    return Page(name, page_blocks, status, [link("Releases", NAME)], actions=actions, refresh_s=1.0)
+
+
+async def _render_canary(view: View, catalog: Catalog, release: Release) -> list[Block]:
+    """Returns the time that the canary of `release` has left, and the version of each partition."""
+    alias = catalog.get_alias(release.application, LIVE)
+    version = catalog.get_version(release.application, alias.number) if alias else None
+    if alias is None or alias.canary is None or version is None:
+        return []
+    topics = [topic for declaration in version.declarations for topic in declaration.topics]
+    specs = await view.process.require_bus().topics(topics)
+    count = max((spec.partitions for spec in specs.values()), default=0)
+    selected = select_partitions(alias.canary, count)
+    stable, canary = _format_version(alias.number), _format_version(alias.canary.number)
+    tiles = [
+        Tile(f"Partition {number}", canary, "busy") if number in selected else Tile(f"Partition {number}", stable)
+        for number in view.limit(range(count), PARTITIONS_MAX, f"of {count:,} partitions")
+    ]
+    left_s = round((release.canary_ends_at_ms or 0) / 1000 - view.process.clock.now())
+    time_left = f"{left_s} s" if left_s < 120 else blocks.duration(left_s)
+    outlook = f"It takes over in {time_left}, unless it does worse." if left_s > 0 else "Its time is over."
+    return [blocks.Grid(f"Canary: {canary} has {len(selected)} of {count} partitions", tiles, outlook)]
+
+
+def _build_comparison_table(release: Release) -> Table:
+    rows: list[Sequence[Cell]] = [
+        (
+            comparison.function,
+            Status(_format_version(number), "busy") if is_canary else _format_version(number),
+            observation.records,
+            observation.failures,
+            observation.dead_letters,
+            observation.crashes,
+            blocks.duration(observation.delay_s) or "none",
+        )
+        for comparison in release.comparisons
+        for is_canary, number, observation in (
+            (False, release.previous_number, comparison.stable),
+            (True, release.number, comparison.canary),
+        )
+    ]
+    columns = ("Function", "Version", "Records", "Failed attempts", "Dead letters", "Crashes", "Delay")
+    return Table("Old and new version since the start of the canary", columns, rows, "No reports yet.")
+
+
+async def _build_functions_table(view: View, application: str) -> Table:
+    pages = (await panels.read_inventory(view))[1].entries if view.is_operator else {}
+    rows: list[Sequence[Cell]] = []
+    for function in await _list_functions(view, application):
+        name, workers = function.function, function.workers
+        numbers = [worker.number for worker in workers]
+        counts = [f"{numbers.count(number)} of {_format_version(number)}" for number in sorted(set(numbers))]
+        detail: Cell = ", ".join(counts)
+        if function.sleep is not None:
+            wake_at_ms = function.sleep.wake_at_ms
+            detail = "none until an event" if wake_at_ms is None else ["none until an event, or", Time(wake_at_ms)]
+        rows.append(
+            (
+                link(name, "functions", name=name) if name in pages else name,
+                _to_status(function),
+                detail,
+                sum(worker.crashes for worker in workers),
+                _describe_problem(function),
+            )
+        )
+    return Table("Functions", ("Function", "Status", "Workers", "Crashes", "Last problem"), rows, "No function runs.")
+
+
+def _list_alias_labels(version: Version, aliases: Sequence[Alias]) -> list[Cell]:
+    labels: list[Cell] = [Status(alias.name, "good") for alias in aliases if alias.number == version.number]
+    for alias in aliases:
+        if alias.canary is not None and alias.canary.number == version.number:
+            labels.append(Status("canary" if alias.name == LIVE else f"canary of {alias.name}", "busy"))
+    return labels
+
+
+def _build_versions_table(view: View, catalog: Catalog, application: str) -> Table:
+    aliases, versions = changes.list_aliases(catalog, application), changes.list_versions(catalog, application)
+    rows: list[Sequence[Cell]] = [
+        (
+            [_format_version(version.number), *_list_alias_labels(version, aliases)],
+            Time(version.created_at_ms),
+            blocks.shorten(version.description),
+            Code(version.code.digest[:10]),
+            f"{version.configuration.memory_mb:,} MB",
+            version.configuration.role_arn.rpartition("/")[2],
+            ", ".join(version.configuration.variable_names),
+        )
+        for version in view.limit(versions[::-1], VERSIONS_MAX, "versions, the newest,")
+    ]
+    return Table("Versions", ("Version", "Created", "Description", "Code", "Memory", "Role", "Variables"), rows)
+
+
+def _build_releases_table(releases: Sequence[Release]) -> Table:
+    rows: list[Sequence[Cell]] = [
+        (
+            _link_release(release),
+            _STATES[release.state],
+            Time(release.started_at_ms),
+            release.started_by,
+            blocks.shorten(release.reason, _REASON_CHARS_MAX),
+        )
+        for release in releases
+    ]
+    return Table("Releases", ("Release", "Status", "Started", "By", "Reason"), rows)
+
+
+async def _render_release(view: View, catalog: Catalog, application: Application, release: Release) -> Page:
+    facts: dict[str, Cell] = {
+        "Replaces": _format_version(release.previous_number),
+        "Started": Time(release.started_at_ms),
+        "By": release.started_by,
+        "Finished": Time(release.finished_at_ms) if release.finished_at_ms else None,
+        "Redriven dead letters": release.redriven or None,
+    }
+    page_blocks: list[Block] = [Note(release.reason, _STATES[release.state].tone)] if release.reason else []
+    page_blocks.append(DescriptionList("", facts))
+    actions: list[Action] = []
+    if release.state == ReleaseState.CANARY:
+        page_blocks += await _render_canary(view, catalog, release)
+        actions = await _build_rollback_actions(view, catalog, application)
+    if release.comparisons:
+        page_blocks.append(_build_comparison_table(release))
+    if not release.is_rollback:
+        rows: list[Sequence[Cell]] = [
+            (check.name, blocks.status("failed" if check.problems else "ok"), [*check.problems] or check.detail)
+            for check in release.checks
+        ]
+        page_blocks.append(Table("Checks", ("Check", "Result", "Detail"), rows, "No results yet."))
+    trail = [link("Releases", NAME), _link_application(application.name)]
+    return Page(_link_release(release).text, page_blocks, _STATES[release.state], trail, actions=actions, refresh_s=1.0)
+
+
+async def _list_notices(view: View) -> list[Sequence[Cell]]:
+    catalog = await STORE.read(view.process)
+    rows: list[Sequence[Cell]] = []
+    for application in await _list_applications(view, catalog):
+        subject = _link_application(application.name)
+        releases = changes.list_releases(catalog, application.name)
+        if releases and (releases[0].has_failed or releases[0].finished_at_ms is None):
+            summary = blocks.shorten(client.summarize(releases[0]), _REASON_CHARS_MAX)
+            rows.append((_STATES[releases[0].state], subject, summary, ""))
+        for function in await _list_functions(view, application.name):
+            if (status := _to_status(function)).tone == "bad":
+                rows.append((status, subject, f"{function.function}: {_describe_problem(function)}", ""))
+    return rows
+
+
+async def _describe_function(view: View, name: str) -> Cell:
+    function = (await STATUS.read(view.process))[FUNCTIONS].get(name)
+    if function is None:
+        return None
+    alias = (await STORE.read(view.process)).get_alias(function.application, LIVE)
+    numbers = {worker.number for worker in function.workers} | ({alias.number} if alias else set())
+    versions = " and ".join(map(_format_version, sorted(numbers)))
+    return [f"Released as {versions} of", _link_application(function.application)]
+
+
+panel = Panel(
+    name=NAME,
+    title="Releases",
+    group="Delivery",
+    order=3,
+    show=_render,
+    permission="lambda:ListFunctions",
+    notices=_list_notices,
+    describe_function=_describe_function,
+)
