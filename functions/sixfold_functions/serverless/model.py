@@ -37,7 +37,7 @@ class Application(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Code(msgspec.Struct, frozen=True, kw_only=True):
-    """The code of a version. Both digests are SHA-256, of objects in the content store."""
+    """The code of a version. All digests are SHA-256, of objects in the content store."""
 
     digest: str
     """A ZIP archive."""
@@ -46,6 +46,8 @@ class Code(msgspec.Struct, frozen=True, kw_only=True):
     """A file in the archive such as `app.py`, or a handler of Lambda such as `orders.handler`."""
     lock_digest: str = ""
     """The locked dependencies; empty if there are none, or if they are not resolved yet."""
+    manifest_digest: str = ""
+    """The schemas of its events and tables, which the checks of later versions compare; empty before its checks."""
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):

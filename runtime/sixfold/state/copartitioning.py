@@ -49,14 +49,14 @@ class Copartitioning:
         self._has_named_timers = self._confirmed_timers = False
         self._misplaced: Record | None = None
 
-    async def start(self, topic_specs: Mapping[str, TopicSpec]) -> None:
+    async def start(self, topic_specs: Mapping[str, TopicSpec], *, creates_tables: bool = True) -> None:
         """Checks that the input topics of a function with state have equal, unchanged numbers of partitions.
 
         Call it before any record is read. `topic_specs` has the function's topics. Raises CopartitioningError.
         """
         self._partitions = {name: topic_specs[name].partitions for name in self._names if name in topic_specs}
         if self._function.has_keyed_state:
-            await self._confirm(self._function.tables)
+            await self._confirm(self._function.tables, creates_tables=creates_tables)
 
     def wrap_decoder(self, decode: Callable[[Record], Any]) -> Callable[[Record], Any]:
         """Wraps `decode` so that it raises CopartitioningError for an event that is not in the partition of its key.
@@ -102,7 +102,7 @@ class Copartitioning:
                 if now != before:
                     raise self._partition_count_error(record.topic, before, now, _format_position(record))
 
-    async def _confirm(self, tables: Sequence[str]) -> None:
+    async def _confirm(self, tables: Sequence[str], *, creates_tables: bool = True) -> None:
         """Checks that all input topics have the same partition count, and that `tables` were created for that count."""
         if not self._partitions:
             return
@@ -112,8 +112,11 @@ class Copartitioning:
                 [f"{name} has {partitions} partitions", *(f"{other} {count}" for other, count in others)]
             )
             raise self._error(counts, f"Give them the same number while they are empty. Otherwise {_REBUILD}")
-        table_partitions = await self._bus.create_tables(self._function.name, tables, partitions) if tables else {}
-        for created_with in table_partitions.values():
+        if tables and creates_tables:
+            table_partitions = list((await self._bus.create_tables(self._function.name, tables, partitions)).values())
+        else:
+            table_partitions = [await self._bus.count_table_partitions(self._function.name, table) for table in tables]
+        for created_with in filter(None, table_partitions):
             if created_with != partitions:
                 raise self._partition_count_error(
                     name, created_with, partitions, f"{name}:{created_with}:0" if created_with < partitions else ""

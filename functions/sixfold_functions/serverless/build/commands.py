@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from sixfold import platform
 
@@ -26,14 +26,23 @@ class Outcome(NamedTuple):
     """The end of its standard output and error."""
 
 
-async def run(command: Sequence[str], *, directory: Path, environment: Mapping[str, str], timeout_s: float) -> Outcome:
+async def run(
+    command: Sequence[str],
+    *,
+    directory: Path,
+    environment: Mapping[str, str],
+    timeout_s: float,
+    stdin: IO[bytes] | int = subprocess.DEVNULL,
+    pass_fds: Sequence[int] = (),
+) -> Outcome:
     """Runs `command`. It is killed with its children at the end, also if the caller is cancelled. Raises OSError."""
     with tempfile.TemporaryFile() as output:
         child = await asyncio.create_subprocess_exec(
             *command,
             cwd=directory,
             env=environment,
-            stdin=subprocess.DEVNULL,
+            stdin=stdin,
+            pass_fds=pass_fds,
             stdout=output,
             stderr=output,
             start_new_session=True,

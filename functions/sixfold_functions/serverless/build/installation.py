@@ -15,7 +15,6 @@ import contextlib
 import errno
 import hashlib
 import os
-import shutil
 import sys
 import sysconfig
 import tempfile
@@ -214,4 +213,4 @@ async def _open_scratch(process: Process) -> AsyncIterator[Path]:
     try:
         yield scratch
     finally:
-        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+        await asyncio.to_thread(sandbox.remove_directory, scratch)

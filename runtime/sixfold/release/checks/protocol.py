@@ -1,0 +1,65 @@
+"""What the system sends to the process of the checks, and what it gets back. Both are JSON."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+NAMES = ("code", "resources", "schemas", "topics", "workflows")
+"""The checks, in their order."""
+PROBLEMS_MAX = 20
+"""How many problems of one check are named."""
+
+
+class EventSchema(msgspec.Struct, frozen=True, kw_only=True):
+    """An event type of an application, with its Avro schema."""
+
+    type: str
+    schema: Any
+    is_read: bool
+    is_written: bool
+
+
+class Manifest(msgspec.Struct, frozen=True, kw_only=True):
+    """The formats of a version's data. It is stored with the version, and later versions are compared with it."""
+
+    events: tuple[EventSchema, ...] = ()
+    tables: dict[str, Any] = {}
+    """The Avro schema of each table whose type has one, by `FUNCTION/TABLE`."""
+    workflows: tuple[str, ...] = ()
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """The code to check, and the versions that it must work with."""
+
+    entry_point: str
+    live: Manifest
+    others: list[tuple[str, Manifest]]
+    """The live versions and canaries of the other applications, each with the application's name."""
+    import_timeout_s: float
+    timeout_s: float
+    """The time limit of each check after the import."""
+
+
+class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A function that consumes topics."""
+
+    name: str
+    position: str
+    """`FILE:LINE`, or empty."""
+    topics: tuple[str, ...]
+    workers_min: int
+    workers_max: int
+    dead_letter_topic: str
+    summary: str
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one check. The process writes one line for each, until it ends."""
+
+    problems: tuple[str, ...] = ()
+    detail: str = ""
+    functions: tuple[FunctionInfo, ...] = ()
+    """Set by the check `code`, as is `manifest`."""
+    manifest: Manifest = Manifest()
