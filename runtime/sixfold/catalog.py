@@ -42,7 +42,7 @@ SYSTEM = Capability(
     summary="Metrics of the system's processes",
     events=("sixfold_events.types.system",),
     stores=(
-        Store("directory", "artifacts", "what a retained execution, deployment, revision or repository has"),
+        Store("directory", "artifacts", "what a retained execution, deployment, revision, repository or version has"),
         Store("directory", "bus", "the topics and tables of the embedded log"),
         Store("directory", "credentials", "a few small files for each credential that exists"),
         Store("directory", "handling", "one small file for each worker"),

@@ -12,8 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NoReturn
 
 import msgspec
@@ -46,6 +49,8 @@ class Garbage:
     claims: Sequence[Claim] = ()
     tombstones: Sequence[Tombstone] = ()
     """Keys to delete from compacted topics."""
+    directories: Sequence[Path] = ()
+    """Directories that can be created again. One stays if its time of modification is no longer abandoned."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +71,13 @@ class Collection:
         """Returns whether the claim is so old that its owner would be known by now, if it existed."""
         return claim.renewed_ns // 1_000_000 <= self.abandoned_before_ms
 
+    def is_abandoned_path(self, path: Path) -> bool:
+        """As `is_abandoned`, by the time of modification of a file or directory. False if it does not exist."""
+        try:
+            return path.stat().st_mtime_ns // 1_000_000 <= self.abandoned_before_ms
+        except FileNotFoundError:
+            return False
+
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """What a collection has deleted, or would delete."""
@@ -76,6 +88,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     """Number of files of interrupted uploads."""
     statuses: int
     """Number of keys in compacted topics."""
+    directories: int
 
 
 async def collect(process: Process, capabilities: Iterable[capability.Capability], *, dry_run: bool = False) -> Report:
@@ -90,12 +103,14 @@ async def collect(process: Process, capabilities: Iterable[capability.Capability
     ended_claims = [claim for garbage in results for claim in garbage.claims]
     sizes = await _release(process, ended_claims, dry_run=dry_run) if ended_claims else {}
     partial_count = await asyncio.to_thread(_delete_partial_files, collection, dry_run=dry_run)
+    directories = [directory for garbage in results for directory in garbage.directories]
     tombstones = [tombstone for garbage in results for tombstone in garbage.tombstones]
     if not dry_run:
+        await asyncio.to_thread(_delete_directories, collection, directories)
         publisher = Publisher(process.require_bus(), source="/gc", clock=process.clock)
         for start in range(0, len(tombstones), _TOMBSTONES_PER_BATCH):
             await publisher.publish(*tombstones[start : start + _TOMBSTONES_PER_BATCH])
-    return Report(objects=sizes, partial_files=partial_count, statuses=len(tombstones))
+    return Report(objects=sizes, partial_files=partial_count, statuses=len(tombstones), directories=len(directories))
 
 
 async def _release(process: Process, claims: Sequence[Claim], *, dry_run: bool) -> dict[str, int]:
@@ -112,14 +127,17 @@ async def _release(process: Process, claims: Sequence[Claim], *, dry_run: bool) 
 
 
 def _delete_partial_files(collection: Collection, *, dry_run: bool) -> int:
-    count = 0
-    for path in collection.process.objects.list_partial_files():
-        with contextlib.suppress(FileNotFoundError):  # its upload has ended
-            if path.stat().st_mtime_ns // 1_000_000 <= collection.abandoned_before_ms:
-                count += 1
-                if not dry_run:
-                    path.unlink()
-    return count
+    paths = list(filter(collection.is_abandoned_path, collection.process.objects.list_partial_files()))
+    for path in () if dry_run else paths:
+        path.unlink(missing_ok=True)
+    return len(paths)
+
+
+def _delete_directories(collection: Collection, directories: Iterable[Path]) -> None:
+    for directory in filter(collection.is_abandoned_path, directories):
+        with contextlib.suppress(FileNotFoundError):  # another collection was faster
+            # Renamed first, so that nobody finds a part of it under its name.
+            shutil.rmtree(directory.rename(directory.with_name(f".partial-{uuid.uuid4().hex}")), ignore_errors=True)
 
 
 async def run_periodically(process: Process, capabilities: Sequence[capability.Capability]) -> NoReturn:

@@ -12,9 +12,11 @@ capability = Capability(
     needs_linux=True,
     security_warning="sixfold_functions.sandbox:get_functions_warning",
     stores=(
+        Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
         Store("topic", "serverless.status", "one record for each released function"),
     ),
+    garbage="sixfold_functions.serverless.build.retention:find_garbage",
     handlers="sixfold_functions.serverless.handlers",
     events=("sixfold_events.types.serverless",),
     panels=("sixfold_functions.serverless.panels:panel",),

@@ -17,7 +17,7 @@ async def gc(
     ctx: typer.Context,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be deleted, and change nothing.")] = False,
 ) -> Result:
-    """Delete the artifacts, LFS objects and statuses that nothing needs. The gateway does this every minute.
+    """Delete the artifacts, LFS objects, installed code and statuses that nothing needs. The gateway does this every minute.
 
     Example:  sixfold gc --dry-run
     """
@@ -27,7 +27,7 @@ async def gc(
     lines = [f"{digest}  {size:>15,} bytes" for digest, size in sorted(report.objects.items())]
     summary = (
         f"{'Would delete' if dry_run else 'Deleted'} {len(report.objects)} objects "
-        f"({sum(report.objects.values()) / 1e6:,.1f} MB), {report.partial_files} interrupted uploads and "
-        f"{report.statuses} old statuses."
+        f"({sum(report.objects.values()) / 1e6:,.1f} MB), {report.partial_files} interrupted uploads, "
+        f"{report.directories} unused directories and {report.statuses} old statuses."
     )
     return Result(report, "\n".join([*lines, summary]))

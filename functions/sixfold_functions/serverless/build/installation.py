@@ -108,9 +108,9 @@ async def read_lock(process: Process, version: Version) -> Lock:
     return Lock.decode(await process.objects.get(build_owner(version.application_id), version.code.lock_digest))
 
 
-def is_used_by(name: str, versions: Iterable[Version]) -> bool:
-    """Returns whether one of `versions` may need the directory `name`."""
-    return any(name.endswith(version.code.digest) or name == _format_packages_name(version) for version in versions)
+def list_name_endings(version: Version) -> tuple[str, ...]:
+    """Returns how the names of the directories end that `version` may need."""
+    return version.code.digest, _format_packages_name(version)
 
 
 async def _unpack(process: Process, version: Version) -> Path:
@@ -157,7 +157,7 @@ def _list_names(packages_dir: Path) -> set[str]:
 
 def _check_constraints(lock: Lock, constraints: Iterable[system_packages.Constraint]) -> None:
     """Raises BuildError if Sixfold was upgraded, and no longer works with a locked package."""
-    versions = {name: version for name, version in lock.pins}
+    versions = dict(lock.pins.keys())
     for constraint in constraints:
         version = versions.get(constraint.name)
         if version and not constraint.requirement.specifier.contains(version, prereleases=True):

@@ -78,10 +78,7 @@ class Installer:
             ["--generate-hashes", "--no-header", "--no-annotate", "--output-file", output],
             constraints=constraints,
         )
-        if os.path.islink(output) or not os.path.isfile(output) or os.path.getsize(output) > FILE_BYTES_MAX:
-            raise BuildError("cannot resolve the dependencies: the build of a package has replaced the result")
-        text = (await asyncio.to_thread(Path(output).read_text, errors="replace")).replace("\\\n", " ")
-        lines = (" ".join(line.split()) for line in text.splitlines() if line.strip() and line[0] not in "#-")
+        lines = await asyncio.to_thread(_read_lines, Path(output))
         return Lock(extras, tuple(self._apply_pins(line, constraints) for line in lines))
 
     def _apply_pins(self, line: str, constraints: Sequence[Constraint]) -> str:
@@ -131,6 +128,14 @@ class Installer:
         if outcome.exit_code:
             output = logs.hide_secrets(outcome.output, environment).replace(f"{self._code_dir}/", "")
             raise BuildError(f"{failure}: {' '.join(output.split())}{_explain(output, constraints)}")
+
+
+def _read_lines(path: Path) -> list[str]:
+    """Returns the requirements in the result of uv."""
+    if path.is_symlink() or not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
+        raise BuildError("cannot resolve the dependencies: the build of a package has replaced the result")
+    lines = path.read_text(errors="replace").replace("\\\n", " ").splitlines()
+    return [" ".join(line.split()) for line in lines if line.strip() and line[0] not in "#-"]
 
 
 def _explain(text: str, constraints: Sequence[Constraint]) -> str:

@@ -7,29 +7,20 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import BinaryIO
 
 import msgspec
 
-from sixfold import errors, key_by, topic_checks, topics, tracebacks
+from sixfold import errors, tracebacks
 from sixfold.bus import open_bus
-from sixfold.cli import user_code
 from sixfold.files import system_file
-from sixfold.functions import AnyFunction, DuplicateFunctionError
 from sixfold.process import Process
-from sixfold.release.checks import events, tables
-from sixfold.release.checks.positions import add_position, locate_function
-from sixfold.release.checks.protocol import PROBLEMS_MAX, FunctionInfo, Manifest, Report, Request
-from sixfold.resources import open_resources
-from sixfold.state.copartitioning import Copartitioning
+from sixfold.release.checks.application import Checks
+from sixfold.release.checks.positions import add_position
+from sixfold.release.checks.protocol import PROBLEMS_MAX, Report, Request
 from sixfold.telemetry import logs
-from sixfold.topology import Topology
-from sixfold.worker import settings, topic_monitor
-from sixfold.workflows import check as workflow_check
-from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import EventDefinitionError
-from sixfold_events.type_registry import TypeRegistry
 
 
 class Reporter:
@@ -69,113 +60,6 @@ class Reporter:
             self.write(Report(problems=(add_position(problem, tracebacks.locate_user_code(error)),)))
         finally:
             timer.cancel()
-
-
-class Checks:
-    """The checks of one application. Creating it imports the code."""
-
-    def __init__(self, request: Request) -> None:
-        self._request = request
-        self._functions = key_by.expand(user_code.load_functions(request.entry_point))
-        for function in self._functions:
-            if sum(other.name == function.name for other in self._functions) > 1:
-                problem = f"two functions are named {function.name}; rename one with name="
-                raise DuplicateFunctionError(add_position(problem, locate_function(function)))
-        self.topology = Topology(self._functions)
-        self.registry = TypeRegistry(cls for function in self._functions for cls in (*function.on, *function.emits))
-        self._consumers = [function for function in self._functions if function.topics or function.topic_patterns]
-        self._owners = {item.workflow.name: item for item in self._functions if isinstance(item, WorkflowFunction)}
-        self._usages = events.list_usages(self._functions)
-        self._manifest = Manifest(
-            events=tuple(usage.event for usage in self._usages),
-            tables=tables.describe(self._functions),
-            workflows=tuple(self._owners),
-        )
-
-    def check_code(self) -> Report:
-        if not self._consumers:
-            raise errors.UsageError(
-                f"{self._request.entry_point}: contains no function that consumes events; decorate one with "
-                "@function(on=…)"
-            )
-        detail = _count(len(self._consumers), "function")
-        if idle := [function.name for function in self._functions if function not in self._consumers]:
-            detail += f"; not started, because they consume no events: {', '.join(idle)}"
-        return Report(detail=detail, functions=tuple(map(_describe, self._consumers)), manifest=self._manifest)
-
-    async def check_resources(self, process: Process) -> Report:
-        async with open_resources(process, self._consumers, settings.read_settings(os.environ).open_s):
-            openers = {opener for function in self._consumers for opener in function.resources}
-        return Report(detail=_count(len(openers), "resource"))
-
-    async def check_schemas(self, process: Process) -> Report:
-        problems = await events.find_problems(process, self._usages, self._request)
-        problems += await tables.find_problems(process, self._consumers, self._manifest, self._request.live)
-        detail = f"{_count(len(self._usages), 'event type')}, {_count(len(self._manifest.tables), 'typed table')}"
-        return Report(problems=tuple(problems), detail=detail)
-
-    async def check_topics(self, process: Process) -> Report:
-        bus = process.require_bus()
-        existing = {}
-        for function in self._consumers:
-            await bus.count_partitions(topics.list_topic_names(topics.list_uses(function)))  # fails without access
-            existing |= await topic_monitor.fetch_used_topics(bus, function)
-        required = topics.collect_required_topics(self._consumers, {}, existing)
-        problems = [
-            f"the topic {name} has {existing[name].partitions} partitions, but its event class declares "
-            f"{spec.partitions}; change the declaration, or see `sixfold --app APP topics plan`"
-            for name, spec in required.items()
-            if name in existing and spec.partitions != existing[name].partitions
-        ]
-        specs = {**required, **existing}
-        for function in self._consumers:
-            try:
-                topic_checks.check_settings(function, self.topology, {}, existing)
-                await Copartitioning(function, bus, function.resolve_sources(specs)).start(specs, creates_tables=False)
-            except errors.DeclarationError as error:
-                problems.append(add_position(str(error), locate_function(function)))
-            truncated = await topic_checks.find_truncated(bus, function, self.topology, existing)
-            problems += [f"{problem.description}; {problem.fix}" for problem in truncated if not problem.is_warning]
-        return Report(problems=tuple(problems), detail=_count(len(required), "topic"))
-
-    async def check_workflows(self, process: Process) -> Report:
-        workflows = [owner.workflow for owner in self._owners.values()]
-        expected = self._request.live.workflows
-        results = await workflow_check.check_runs(process.require_bus(), process.clock, workflows, expected=expected)
-        problems = [problem for result in results for problem in self._list_problems(result)]
-        return Report(problems=tuple(problems), detail=_count(sum(result.open_runs for result in results), "open run"))
-
-    def _list_problems(self, result: workflow_check.WorkflowCheck) -> Sequence[str]:
-        name = result.workflow
-        if result.is_missing and result.open_runs:
-            return [
-                f"the new code lacks the workflow {name}, which has {_count(result.open_runs, 'open run')}; keep it "
-                f"until they end, or cancel them (`sixfold runs list {name}`)"
-            ]
-        # A run that is already stuck must not keep out the release that fixes something else.
-        return [
-            add_position(
-                f"the run {run.run_id!r} of {name} would be stuck: {run.reason}", locate_function(self._owners[name])
-            )
-            for run in result.problems
-            if not run.is_stuck
-        ]
-
-
-def _describe(function: AnyFunction) -> FunctionInfo:
-    return FunctionInfo(
-        name=function.name,
-        position=locate_function(function),
-        topics=function.sources,
-        workers_min=function.workers.min,
-        workers_max=function.workers.max,
-        dead_letter_topic=function.dead_letter_topic,
-        summary=function.summary[:500],
-    )
-
-
-def _count(number: int, noun: str) -> str:
-    return f"{number or 'no'} {noun}{'' if number == 1 else 's'}"
 
 
 async def _check_with_bus(checks: Checks, reporter: Reporter, timeout_s: float) -> None:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import Any
-
-import msgspec
+from typing import Any, cast
 
 from sixfold import clock as clocks
 from sixfold import row_codec
@@ -17,6 +15,7 @@ from sixfold.release.checks.protocol import Manifest
 from sixfold.state import rows
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import Event, EventDefinitionError, avro, compatibility
+from sixfold_events.event import EventMeta
 
 ROWS_MAX = 1000
 """How many rows of each partition of a table are decoded."""
@@ -35,9 +34,8 @@ def describe(functions: Sequence[AnyFunction]) -> dict[str, Any]:
     schemas = {}
     for function, table, row_type in _iter_typed_tables(functions):
         with contextlib.suppress(EventDefinitionError):  # Avro has fewer types than tables
-            schemas[f"{function.name}/{table}"] = avro.build_schema(
-                msgspec.defstruct("Row", [("row", row_type)], bases=(Event,))  # type: ignore[arg-type]
-            )
+            wrapper = EventMeta("Row", (Event,), {"__module__": __name__, "__annotations__": {"row": row_type}})
+            schemas[f"{function.name}/{table}"] = avro.build_schema(cast("type[Event]", wrapper))
     return schemas
 
 
