@@ -300,6 +300,12 @@ def open_process(pid: int) -> int:
     return _call_pidfd_syscall(_SYS_PIDFD_OPEN, pid, 0)
 
 
+def read_process_id(descriptor: int) -> int:
+    """Returns the pid, in this process's namespace, of a process from `open_process`; -1 if it has been reaped."""
+    lines = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
+    return next((int(line.split()[1]) for line in lines if line.startswith("Pid:")), -1)
+
+
 def signal_process(descriptor: int, number: int) -> None:
     """Sends a signal to a process from `open_process`, even if its pid was reused. Raises ProcessLookupError."""
     _call_pidfd_syscall(_SYS_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)

@@ -222,7 +222,8 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     revision: int
     is_canary: bool = False
-    state: Literal["starting", "running", "stopping", "waiting"]
+    state: Literal["starting", "running", "stopping", "waiting", "halted"]
+    """`waiting` for its restart after a crash. `halted` is for good: only another revision or host starts it again."""
     pid: int | None = None
     crashes: int = 0
     reason: str = ""
@@ -230,14 +231,16 @@ class WorkerStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FunctionStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The workers of one consumer group: a declared function, or an event source mapping."""
+    """The workers of one declared function."""
 
     function: str
     application: str
     applied_revision: int
     """The latest revision of the alias whose workers are all ready, while no worker of an earlier one is left."""
+    wanted_revision: int = 0
+    """The revision that the host works towards. `problem` refers to it."""
     workers: tuple[WorkerStatus, ...] = ()
     sleep: Sleep | None = None
     """Set while the function sleeps."""
     problem: str = ""
-    """Why the wanted workers cannot start."""
+    """Why the wanted workers cannot start, keep crashing or have halted."""

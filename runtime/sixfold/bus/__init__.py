@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import os
 import socket
 from collections.abc import Callable, Generator, Sequence
@@ -97,6 +98,13 @@ def open_bus(
             return cast("Bus", ThreadedBus(bus, clock))
         return bus
     raise errors.UsageError(f"bus {url!r}: expected embedded: or kafka://HOST:PORT[,HOST:PORT…]")
+
+
+def import_back_end(url: str) -> None:
+    """Imports the code that `open_bus` needs for `url`, so that forked processes share it."""
+    modules = ("kafka.bus", "kafka.client_thread") if url.startswith("kafka:") else ("embedded.bus",)
+    for module in modules:
+        importlib.import_module(f"{_PACKAGE}.{module}")
 
 
 def open_exporter(bus: Bus, *, without: Sequence[str] = ()) -> changes.Exporter:

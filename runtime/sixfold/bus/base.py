@@ -629,6 +629,12 @@ class Bus(Protocol):
         A member that was killed counts until the group has removed it.
         """
 
+    async def remove_members(self, group: str, prefix: str) -> None:
+        """Removes the members whose static names start with `prefix`. Their processes must have ended.
+
+        Their partitions then move at once, and not after the session timeout.
+        """
+
     async def save_offsets(self, group: str) -> bytes:
         """Returns a copy of a group's committed offsets and their metadata, for `restore_offsets`."""
 

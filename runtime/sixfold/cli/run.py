@@ -18,11 +18,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
-import structlog
 import typer
 
 from sixfold import capability, extras, platform
-from sixfold.bus.base import BusRejectedError
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress, user_code
 from sixfold.errors import UsageError, unknown_name_error
@@ -673,13 +671,7 @@ async def _run_worker(
         for function in functions:
             if isinstance(function, LambdaFunction):
                 await environments.prepare(function.configuration)
-    if events := user_catalog.client_events:
-        try:
-            await runner.create_topics(process.require_bus(), functions, user_catalog.topic_settings.values(), events)
-        except BusRejectedError as error:  # the functions do not need these topics, and their ACLs may not cover them
-            structlog.get_logger().warning(
-                "cannot create the topics of App(events=…)", action="topic.not_created", error=str(error)
-            )
+    await runner.create_client_topics(process.require_bus(), functions, user_catalog)
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(

@@ -45,13 +45,19 @@ class Journal:
     its own slot in the file.
     """
 
-    def __init__(self, directory: Path, process: str, function: str, slots: int) -> None:
+    def __init__(self, directory: Path, process: str, function: str, slots: int, version: str = "") -> None:
         """Opens or creates the journal of `function` in `directory`, with room for `slots` concurrent handler calls.
 
-        Raises OSError if the files cannot be written.
+        The journals that other released versions than `version` have left are deleted, because their crashes must not
+        count for this one. Raises OSError if the files cannot be written.
         """
         name = re.sub(r"[^\w.-]", "_", f"{process}.{function}")
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if version:
+            for path in directory.glob(f"{name}@*"):
+                if path.stem != f"{name}@{version}":
+                    path.unlink(missing_ok=True)
+            name = f"{name}@{version}"
         self._names = directory / f"{name}.partitions"
         self._partitions = PARTITIONS.read(self._names) or []
         descriptor = os.open(directory / f"{name}.journal", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

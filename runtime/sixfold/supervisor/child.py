@@ -141,10 +141,12 @@ class Child:
         policy: RestartPolicy | None = None,
         spawner: spawn.Spawner | None = None,
         on_change: Callable[[Child], None] = lambda child: None,
+        explain: Callable[[int], str] = lambda code: "",
     ) -> None:
         """Prepares the process that `spec` describes, but does not start it.
 
         `log` is the file for the process's output. If `log` is None, the process writes to the supervisor's output.
+        `explain` gets the exit code of a crash. If it returns a text, that is the reason instead of the log's last line.
         """
         self.spec = spec
         self.state = ChildState.STOPPED
@@ -156,10 +158,12 @@ class Child:
         self._policy = policy or RestartPolicy()
         self._spawner = spawner or spawn.ExecSpawner()
         self._on_change = on_change
+        self._explain = explain
         self._process: spawn.ChildProcess | None = None
         self._started_at_ms: int | None = None
         self._started = 0.0
-        self._failures = 0
+        self.failures = 0
+        """Crashes and failed starts in a row."""
         self._restarts = 0
         self._reason = ""
         self._is_unresponsive = False
@@ -179,7 +183,7 @@ class Child:
             restarts=self._restarts,
             reason=self._reason,
             log=str(self._log or ""),
-            crashes=0 if self.was_killed else self._failures,
+            crashes=0 if self.was_killed else self.failures,
         )
 
     async def start(self, *, crashes_max: int | None = None) -> None:
@@ -234,14 +238,14 @@ class Child:
         elif action is ChildAction.TERMINATE:
             self._start_task(self._terminate())
         elif action is ChildAction.SCHEDULE:
-            wait_s = compute_delay_s(self._policy, self._failures, self._rng)
+            wait_s = compute_delay_s(self._policy, self.failures, self._rng)
             structlog.get_logger().warning(
                 "a process ended unexpectedly and will be restarted",
                 action="process_restarts",
                 name=self.spec.name,
                 reason=self._reason,
                 wait_s=round(wait_s, 3),
-                failures=self._failures,
+                failures=self.failures,
             )
             self._restart_task = self._start_task(self._restart_after(wait_s))
         elif action is ChildAction.CANCEL:
@@ -288,16 +292,16 @@ class Child:
         except Exception as error:
             self._signal(signal.SIGKILL)  # it must not run without supervision
             self._reason = f"cannot start: {error}"
-            self._failures += 1
+            self.failures += 1
         else:
             if self.state is ChildState.STOPPING:
-                self._reason, self._failures = "stopped", 0
+                self._reason, self.failures = "stopped", 0
             elif code == entrypoint.FINISHED_CODE:
-                self._reason, self._failures, end_event = "stopped for good; see its log", 0, ChildEvent.FINISHED
+                self._reason, self.failures, end_event = "stopped for good; see its log", 0, ChildEvent.FINISHED
             else:
                 self._reason = self._describe_exit(code)
                 ran_s = self._clock.monotonic() - self._started
-                self._failures = count_failures_after(self._policy, self._failures, ran_s)
+                self.failures = count_failures_after(self._policy, self.failures, ran_s)
         self._process = None
         self.apply(end_event)
 
@@ -375,12 +379,10 @@ class Child:
     def _describe_exit(self, code: int) -> str:
         if self._is_unresponsive:
             return f"killed: its event loop was blocked for {supervisor_channel.HEARTBEAT_TIMEOUT_S:g} s"
-        cause = f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}" if code < 0 else f"exit code {code}"
-        last = self._read_last_log_line() if code > 0 else ""
-        return f"{cause}: {last}" if last else cause
+        return self._explain(code) or describe_exit(code, self._read_last_log_line())
 
     def _read_last_log_line(self) -> str:
-        """The last line of the process's log, truncated; empty if it writes to the terminal."""
+        """The last line of the process's log; empty if it writes to the terminal."""
         if self._log is None:
             return ""
         try:
@@ -389,11 +391,19 @@ class Child:
                 lines = file.read().decode(errors="replace").split("\n")
         except OSError:
             return ""
-        last = next((line.strip() for line in reversed(lines) if line.strip()), "")
-        with contextlib.suppress(ValueError):
-            entry = json.loads(last)
-            if isinstance(entry, dict):
-                last = str(entry.get("error") or entry.get("event") or last)
-        if len(last) <= _REASON_CHARS:
-            return last
-        return f"{last[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
+        return next((line.strip() for line in reversed(lines) if line.strip()), "")
+
+
+def describe_exit(code: int, last_line: str) -> str:
+    """Describes the end of a process by its exit code and by the last line of its log, which is truncated."""
+    if code < 0:
+        return f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}"
+    if code == 0 or not last_line:
+        return f"exit code {code}"
+    with contextlib.suppress(ValueError, RecursionError):
+        entry = json.loads(last_line)
+        if isinstance(entry, dict):
+            last_line = str(entry.get("error") or entry.get("event") or last_line)
+    if len(last_line) > _REASON_CHARS:
+        last_line = f"{last_line[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
+    return f"exit code {code}: {last_line}"

@@ -65,7 +65,7 @@ def start_fork_server(
         supervisor_end.setblocking(False)
         return spawn.ForkServer(pid, supervisor_end)
     supervisor_end.close()
-    _set_title(f"sixfold forkserver of {parent}")  # before the environment changes, see `main`
+    set_title(f"sixfold forkserver of {parent}")  # before the environment changes, see `main`
     for name in os.environ.keys() - environment.keys():
         del os.environ[name]
     os.setsid()
@@ -77,7 +77,7 @@ def start_fork_server(
 def main() -> None:
     """Runs the fork server when it is started as a separate program instead of being forked."""
     # Before the environment changes; otherwise setproctitle does not find the memory of the command line.
-    _set_title(f"sixfold forkserver of {os.getppid()}")
+    set_title(f"sixfold forkserver of {os.getppid()}")
     channel = take_channel()
     preload(sys.argv[1].split(",") if sys.argv[1] else (), sys.argv[2:])
     if (threads := platform.count_threads()) != 1:
@@ -87,7 +87,7 @@ def main() -> None:
     serve_and_run(channel)
 
 
-def _set_title(title: str, short_name: str = "") -> None:
+def set_title(title: str, short_name: str = "") -> None:
     """Sets the command line that `ps` shows for this process, and the short name that `top` shows."""
     import setproctitle  # only here: on macOS, its import starts system libraries that do not survive `--detach`
 
@@ -96,7 +96,7 @@ def _set_title(title: str, short_name: str = "") -> None:
         setproctitle.setthreadtitle(short_name)
 
 
-def _freeze() -> None:
+def freeze() -> None:
     """Reduces later writes to the memory that forked processes share, because each written page is copied.
 
     The garbage collector writes to the objects that it checks, so it ignores all existing ones from now on. Python's
@@ -156,7 +156,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
     Imports `modules` and the capabilities named in `only` (all if it is empty). An error in a capability is only
     printed here; the process that needs this capability raises the error again.
     """
-    gc.disable()  # until `_freeze`; collections would take a sixth of the time of the imports
+    gc.disable()  # until `freeze`; collections would take a sixth of the time of the imports
     for module in (*_MODULES, *modules):
         importlib.import_module(module)
     catalog = load_catalog(only=only)
@@ -177,7 +177,7 @@ def preload(only: Sequence[str], modules: Sequence[str]) -> None:
         prepare_shared_memory(catalog)
     except Exception:
         traceback.print_exc()
-    _freeze()
+    freeze()
 
 
 def prepare_shared_memory(catalog: Catalog) -> None:
@@ -311,7 +311,7 @@ def prepare_process(request: ForkRequest, descriptors: list[int]) -> None:
     sys.stdout = os.fdopen(1, "w", buffering=1 if os.environ.get("PYTHONUNBUFFERED") else -1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     sys.argv[1:] = request.arguments
-    _set_title(" ".join(request.command)[: spawn.TITLE_BYTES_MAX], shorten_name(request.name))
+    set_title(" ".join(request.command)[: spawn.TITLE_BYTES_MAX], shorten_name(request.name))
 
 
 def _redirect(output: int, errors: int) -> None:

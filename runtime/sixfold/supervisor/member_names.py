@@ -43,12 +43,14 @@ def reserve_member_name(directory: Path, kind: str) -> Iterator[str]:
         except LockHeldError:
             continue
         try:
-            yield f"{kind}.{_read_identity(members_dir)}.{number}"
+            yield f"{kind}.{read_identity(directory)}.{number}"
         finally:
             lock.release()
         return
 
 
-def _read_identity(members_dir: Path) -> str:
-    """Returns the id of the data directory, from a file in the directory `members_dir`. Creates the id if there is none yet."""
+def read_identity(directory: Path) -> str:
+    """Returns the id of the data directory, and creates it if there is none. `directory` is that of the lock files."""
+    members_dir = directory / DIRECTORY
+    members_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     return IDENTITY.create(members_dir / "identity", uuid.uuid4().hex[:12])

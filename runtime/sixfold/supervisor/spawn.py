@@ -72,8 +72,8 @@ class ForkResponse(msgspec.Struct, frozen=True, kw_only=True):
     rejected: str = ""
 
 
-async def send_request(channel: socket.socket, request: ForkRequest, descriptors: Sequence[int]) -> ForkResponse:
-    """Sends a request from the supervisor to the fork server, and returns the response.
+async def send_request(channel: socket.socket, request: ForkRequest, descriptors: Sequence[int]) -> None:
+    """Sends a request from the supervisor to the fork server.
 
     `channel` must be a non-blocking socket. Raises OSError if the fork server has ended.
     """
@@ -81,7 +81,6 @@ async def send_request(channel: socket.socket, request: ForkRequest, descriptors
     data = msgspec.json.encode(request)
     socket.send_fds(channel, [LENGTH.pack(len(data))], descriptors)
     await loop.sock_sendall(channel, data)
-    return await receive_response(channel)
 
 
 async def receive_response(channel: socket.socket) -> ForkResponse:
@@ -140,6 +139,8 @@ class Launch:
     """Descriptor for its standard error; `output` by default."""
     descriptors: Mapping[str, int] = field(default_factory=dict)
     """Descriptors to pass, by the environment variable that will contain the descriptor's number."""
+    directory: Path | None = None
+    """The working directory of an executed process; by default that of this process."""
 
 
 class ForkServer(NamedTuple):
@@ -187,6 +188,7 @@ class ExecSpawner:
             stdout=launch.output,
             stderr=asyncio.subprocess.STDOUT if launch.errors is None else launch.errors,
             env={**launch.environment, **numbers},
+            cwd=launch.directory,
             pass_fds=list(launch.descriptors.values()),
             start_new_session=True,  # Ctrl-C must reach only the supervisor, which stops all processes in order
         )
@@ -254,7 +256,8 @@ class ForkSpawner:
                 descriptors = (launch.output, launch.errors or launch.output, *launch.descriptors.values())
                 with _adopt_orphans():
                     async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
-                        response = await send_request(channel, self._build_request(launch), descriptors)
+                        await send_request(channel, self._build_request(launch), descriptors)
+                        response = await receive_response(channel)
             except BaseException:
                 # Its next response would belong to this request. A process that it still forks loses its lifeline and
                 # ends.

@@ -14,7 +14,7 @@ import os
 import random
 import threading
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import structlog
 
@@ -46,6 +46,9 @@ from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events import Event
 from sixfold_events.types.system import CountReport, ProcessMetricsReported
+
+if TYPE_CHECKING:
+    from sixfold.catalog import Catalog
 
 # Watchdog: cancels a stuck worker even if parts of it no longer respond.
 
@@ -322,6 +325,7 @@ async def run_functions(
     settings: WorkerSettings = DEFAULT,
     ready: Callable[[], None] = lambda: None,
     tunes_gc: bool = True,
+    runs_key_by: bool = True,
 ) -> None:
     """Runs `functions` until `stopping` is set, then finishes their current work.
 
@@ -331,9 +335,9 @@ async def run_functions(
     and at the end the first DeclarationError of a function.
 
     `functions` are added to `process.topology`. If other functions of the application run elsewhere, the caller must
-    put them there first.
+    put them there first. With `runs_key_by`, the `NAME.key-by` of each function runs here too.
     """
-    functions = key_by.expand(functions)
+    functions = key_by.expand(functions) if runs_key_by else functions
     process.topology = Topology([*process.topology.functions.values(), *functions])
     process.topic_settings = {**process.topic_settings, **{spec.name: spec for spec in topics}}
     await create_topics(process.require_bus(), functions, process.topic_settings.values())
@@ -400,6 +404,18 @@ async def create_topics(
     for spec in missing:
         structlog.get_logger().info(
             "created a topic", action="topic.created", topic=spec.name, partitions=spec.partitions
+        )
+
+
+async def create_client_topics(bus: Bus, functions: Sequence[AnyFunction], catalog: Catalog) -> None:
+    """Creates the topics of `App(events=…)`, with those of `functions`. Only logs it if the bus rejects that."""
+    if not catalog.client_events:
+        return
+    try:
+        await create_topics(bus, functions, catalog.topic_settings.values(), catalog.client_events)
+    except BusRejectedError as error:  # the functions do not need these topics, and their ACLs may not cover them
+        structlog.get_logger().warning(
+            "cannot create the topics of App(events=…)", action="topic.not_created", error=str(error)
         )
 
 
@@ -478,7 +494,8 @@ class FunctionRunner:
             await self._run(stopping)
             return
         directory = process.data_dir / journal.DIRECTORY
-        with Journal(directory, process.member or process.name, function.name, function.concurrency) as self.journal:
+        name, version = process.member or process.name, self._settings.version
+        with Journal(directory, name, function.name, function.concurrency, version) as self.journal:
             await self._run(stopping)
 
     async def _run(self, stopping: asyncio.Event) -> None:

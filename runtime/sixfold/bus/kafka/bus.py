@@ -201,6 +201,9 @@ class KafkaBus:
     async def list_members(self, group: str) -> list[str]:
         return await groups.list_members(self._admin, group)
 
+    async def remove_members(self, group: str, prefix: str) -> None:
+        await groups.remove_members(self._admin, group, prefix)
+
     async def save_offsets(self, group: str) -> bytes:
         return await groups.save_offsets(self._admin, group)
 

@@ -1,4 +1,4 @@
-"""Administers a consumer group from outside: lists its members, and saves and restores its offsets."""
+"""Administers a consumer group from outside: lists and removes its members, and saves and restores its offsets."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from aiokafka import errors as kafka
 from aiokafka.protocol.admin import DescribeGroupsRequest
+from aiokafka.protocol.group import LeaveGroupRequest
 
 from sixfold.bus.base import TopicPartition
 from sixfold.bus.kafka import aiokafka_internals, offset_reset
@@ -23,17 +24,31 @@ class _SavedTopic(msgspec.Struct, frozen=True, array_like=True):
 async def list_members(admin: TopicAdmin, group: str) -> list[str]:
     """Implements `Bus.list_members`."""
 
-    async def describe(client: Any) -> list[str]:
-        coordinator = await client.find_coordinator(group)
-        response = await aiokafka_internals.send_request(client, DescribeGroupsRequest([group]), coordinator)
-        [description] = response.to_object()["groups"]
-        if description["error_code"]:
-            raise kafka.for_code(description["error_code"])(group)
-        return sorted(
-            f"{member['member_id']} at {member['client_host'].lstrip('/')}" for member in description["members"]
-        )
+    members = await admin.call(f"describing the group {group!r}", lambda client: _fetch_members(client, group))
+    return sorted(f"{member['member_id']} at {member['client_host'].lstrip('/')}" for member in members)
 
-    return await admin.call(f"describing the group {group!r}", describe)
+
+async def remove_members(admin: TopicAdmin, group: str, prefix: str) -> None:
+    """Implements `Bus.remove_members`. The id of a static member starts with its name."""
+
+    async def remove(client: Any) -> None:
+        for member in await _fetch_members(client, group):
+            if member["member_id"].startswith(prefix):
+                request = LeaveGroupRequest(group, member["member_id"])
+                response = await aiokafka_internals.send_request(client, request, await client.find_coordinator(group))
+                if response.error_code not in (0, kafka.UnknownMemberIdError.errno):
+                    raise kafka.for_code(response.error_code)(group)
+
+    await admin.call(f"removing members of the group {group!r}", remove)
+
+
+async def _fetch_members(client: Any, group: str) -> list[dict[str, Any]]:
+    coordinator = await client.find_coordinator(group)
+    response = await aiokafka_internals.send_request(client, DescribeGroupsRequest([group]), coordinator)
+    [description] = response.to_object()["groups"]
+    if description["error_code"]:
+        raise kafka.for_code(description["error_code"])(group)
+    return list(description["members"])
 
 
 async def save_offsets(admin: TopicAdmin, group: str) -> bytes:

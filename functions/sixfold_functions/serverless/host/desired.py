@@ -1,0 +1,71 @@
+"""Which workers the catalog asks for. Free of I/O."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from sixfold.bus.base import Placement, TopicSpec
+from sixfold_functions.serverless.canary.partitions import select_partitions
+from sixfold_functions.serverless.catalog import APPLICATIONS, Catalog
+from sixfold_functions.serverless.model import LIVE, Alias, Declaration, Version
+
+_PARTITIONS = TopicSpec(name="").partitions
+"""The partition count for the weight of a canary that names no partitions. Any count gives each partition one version."""
+
+
+class WorkerSpec(NamedTuple):
+    """What a worker runs. It never changes for a worker, so another spec needs another worker."""
+
+    version: Version
+    declaration: Declaration
+    revision: int
+    placement: Placement
+    is_canary: bool = False
+    stops_at_dead_letter: bool = False
+
+
+class Workload(NamedTuple):
+    """The wanted workers of one function."""
+
+    function: str
+    application: str
+    revision: int
+    specs: tuple[WorkerSpec, ...]
+    """That of the live version, and that of its canary if there is one."""
+
+
+def list_workloads(catalog: Catalog) -> dict[str, Workload]:
+    """Returns the workload of each function that a live version declares, by the function's name."""
+    workloads: dict[str, Workload] = {}
+    # Releases reject a name that is taken. If two applications have one anyway, the older one keeps it.
+    for application in sorted(catalog[APPLICATIONS].values(), key=lambda application: application.created_at_ms):
+        alias = catalog.get_alias(application.name, LIVE)
+        if alias is None or (version := catalog.get_version(application.name, alias.number)) is None:
+            continue
+        candidate = catalog.get_version(application.name, alias.canary.number) if alias.canary else None
+        for declaration in version.declarations:
+            specs = _list_specs(alias, version, declaration, candidate)
+            workloads.setdefault(declaration.name, Workload(declaration.name, application.name, alias.revision, specs))
+    return workloads
+
+
+def _list_specs(
+    alias: Alias, version: Version, declaration: Declaration, candidate: Version | None
+) -> tuple[WorkerSpec, ...]:
+    priority = alias.revision + 1  # above the workers of `sixfold run`
+    stable = WorkerSpec(version, declaration, alias.revision, Placement(priority))
+    if alias.canary is None or candidate is None:
+        return (stable,)
+    partitions = select_partitions(alias.canary, _PARTITIONS)
+    counterpart = next((other for other in candidate.declarations if other.name == declaration.name), None)
+    if counterpart is None or not partitions:
+        return (stable,)
+    canary = WorkerSpec(
+        candidate,
+        counterpart,
+        alias.revision,
+        Placement(priority, partitions=partitions),
+        is_canary=True,
+        stops_at_dead_letter=declaration.name in alias.canary.stops_at_dead_letter,
+    )
+    return stable._replace(placement=Placement(priority, excluded=partitions)), canary

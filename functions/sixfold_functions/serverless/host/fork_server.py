@@ -1,0 +1,329 @@
+"""Starts a fork server for each version that is in use, and requests processes from it.
+
+`sixfold/release/fork_server.py` is the other side. It runs the user's code, so everything that it sends is limited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+from collections.abc import AsyncIterator, Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from sixfold import errors, platform
+from sixfold.process import Process
+from sixfold.release import channel as channels
+from sixfold.release.protocol import FORKED, Setup
+from sixfold.supervisor import child, spawn
+from sixfold.telemetry import logs
+from sixfold_functions.serverless.build.installation import install
+from sixfold_functions.serverless.host.output import Output
+from sixfold_functions.serverless.isolation.launch import Launch, open_launch
+from sixfold_functions.serverless.model import Version
+
+IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT"
+"""Seconds after which the fork server of a released version ends if none of its processes runs; 3600 by default."""
+IDLE_S = 3600.0
+IMPORT_TIMEOUT_S = 120.0
+FORK_TIMEOUT_S = 15.0
+_MODULE = "sixfold.release.fork_server"
+_STATUS_BYTES_MAX = 1024
+_STOP_TIMEOUT_S = 1.0
+
+
+class StartError(errors.SixfoldError):
+    """A fork server or one of its processes does not start. The message has the reason."""
+
+
+class ForkedChild:
+    """A process of a version. The caller of `ForkServer.start` must `close` it."""
+
+    def __init__(self, descriptor: int, status: socket.socket, channel: channels.Channel, output: Output) -> None:
+        self.pid = platform.read_process_id(descriptor)
+        """Its pid outside the sandbox; -1 if it had already ended."""
+        self.channel = channel
+        self.output = output
+        self._descriptor = descriptor
+        self._exit = asyncio.create_task(self._wait_for_exit(status), name=f"exit of {self.pid}")
+
+    async def _wait_for_exit(self, status: socket.socket) -> int:
+        with status:
+            try:
+                code = int(await asyncio.get_running_loop().sock_recv(status, _STATUS_BYTES_MAX))
+            except (OSError, ValueError):  # the fork server has ended
+                code = -signal.SIGKILL
+        with contextlib.suppress(ProcessLookupError):
+            platform.signal_process(self._descriptor, signal.SIGKILL)
+        await _wait_until_readable(self._descriptor)
+        os.close(self._descriptor)
+        self.channel.end_input()
+        self.output.close()
+        return code
+
+    @property
+    def returncode(self) -> int | None:
+        """The result of `wait`; None while the process runs."""
+        return self._exit.result() if self._exit.done() else None
+
+    def send_signal(self, number: int, /) -> None:
+        """Sends a signal. Raises ProcessLookupError if the process has ended."""
+        if self._exit.done():
+            raise ProcessLookupError(f"process {self.pid} has ended")
+        platform.signal_process(self._descriptor, number)
+
+    async def wait(self) -> int:
+        """Returns the exit code, or the negative number of the signal that has ended the process."""
+        return await asyncio.shield(self._exit)
+
+    async def close(self) -> None:
+        """Kills the process if it still runs, and closes its channel."""
+        with contextlib.suppress(ProcessLookupError):
+            self.send_signal(signal.SIGKILL)
+        self.channel.close()
+        await self.wait()
+
+
+class ForkServer:
+    """A running fork server. Get it from `ForkServerPool.acquire`."""
+
+    def __init__(
+        self, launch: Launch, module_file: str, server: spawn.ChildProcess, channel: socket.socket, log_dir: Path
+    ) -> None:
+        self.launch = launch
+        self.module_file = module_file
+        self.server = server
+        self._channel = channel
+        self._log_dir = log_dir
+        self._requesting = asyncio.Lock()
+
+    async def start(
+        self,
+        *,
+        entry: str,
+        argument: msgspec.Struct,
+        name: str,
+        variables: Mapping[str, str] = {},
+        descriptors: Mapping[str, int] = {},
+    ) -> ForkedChild:
+        """Forks a process that calls `entry`, a `module:function`, with `argument` as JSON and with its `Channel`.
+
+        Its output goes to the log `name`. It gets `descriptors`, each with its number in the variable of that name.
+        Raises StartError.
+        """
+        request = spawn.ForkRequest(
+            name=name,
+            command=("sixfold", name),
+            module=entry,
+            arguments=(msgspec.json.encode(argument).decode(),),
+            added=dict(variables),
+            removed=(),
+            descriptors=(channels.VARIABLE, *descriptors),
+        )
+        with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
+            status, server_status = _create_socket_pair(own_ends, other_ends, socket.SOCK_SEQPACKET)
+            end, child_end = _create_socket_pair(own_ends, other_ends, socket.SOCK_STREAM)
+            output = own_ends.enter_context(contextlib.closing(Output(self._log_dir, name)))
+            writer = other_ends.enter_context(output.writer).fileno()
+            passed = [server_status.fileno(), writer, writer, child_end.fileno(), *descriptors.values()]
+            try:
+                async with asyncio.timeout(FORK_TIMEOUT_S):
+                    await self._send(request, passed)
+                    other_ends.close()
+                    await _wait_until_readable(status.fileno())
+                message, received, _, _ = socket.recv_fds(status, _STATUS_BYTES_MAX, 1)
+            except OSError as error:  # also the timeout
+                self._kill()
+                raise StartError(f"the fork server does not respond: {type(error).__name__} {error}") from error
+            for descriptor in received:
+                os.set_inheritable(descriptor, False)
+                own_ends.callback(os.close, descriptor)
+            if message != FORKED or not received:
+                raise StartError(message.decode(errors="replace") or "the fork server has ended")
+            forked = ForkedChild(received[0], status, channels.Channel(end), output)
+            own_ends.pop_all()
+            return forked
+
+    async def _send(self, request: spawn.ForkRequest, descriptors: list[int]) -> None:
+        async with self._requesting:
+            await spawn.send_request(self._channel, request, descriptors)
+
+    def _kill(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self.server.send_signal(signal.SIGKILL)
+
+
+@contextlib.asynccontextmanager
+async def _open_fork_server(process: Process, version: Version) -> AsyncIterator[ForkServer]:
+    """Installs `version`, and runs its fork server during the block. Raises SixfoldError and OSError."""
+    installation = await install(process, version)
+    log_dir = process.data_dir / logs.DIRECTORY
+    async with contextlib.AsyncExitStack() as stack:
+        launch = await stack.enter_async_context(open_launch(process, version, installation))
+        module_file = str(installation.code_dir / version.code.entry_point)
+        setup = msgspec.json.encode(Setup(module_file=module_file, bus_url=launch.bus_url)).decode()
+        name = f"{spawn.FORKSERVER}.{version.application}"
+        output = stack.enter_context(contextlib.closing(Output(log_dir, name)))
+        with output.writer, contextlib.ExitStack() as other_ends:
+            own_ends = stack.enter_context(contextlib.ExitStack())
+            channel, server_end = _create_socket_pair(own_ends, other_ends, socket.SOCK_STREAM)
+            server = await spawn.ExecSpawner().spawn(
+                spawn.Launch(
+                    name=name,
+                    command=(*launch.command, "-m", _MODULE, setup),
+                    environment={
+                        spawn.TITLE_PADDING_VARIABLE: " " * spawn.TITLE_BYTES_MAX,
+                        "PYTHONUNBUFFERED": "1",
+                        **launch.environment,
+                    },
+                    directory=launch.directory,
+                    output=output.writer.fileno(),
+                    descriptors={spawn.CHANNEL_VARIABLE: server_end.fileno()},
+                )
+            )
+        stack.push_async_callback(_stop_server, server, channel)
+        await _wait_for_import(server, channel, output)
+        yield ForkServer(launch, module_file, server, channel, log_dir)
+
+
+async def _wait_for_import(server: spawn.ChildProcess, channel: socket.socket, output: Output) -> None:
+    try:
+        async with asyncio.timeout(IMPORT_TIMEOUT_S):
+            response = await channels.Channel(channel).receive(spawn.ForkResponse)
+            if response is None:
+                code = await server.wait()
+                output.close()
+                raise StartError(f"the import has ended its process, {child.describe_exit(code, output.last_line)}")
+    except TimeoutError:
+        raise StartError(
+            f"expected the import to take at most {IMPORT_TIMEOUT_S:g} s, found that it still runs; move slow work to "
+            "a resource or to the handler"
+        ) from None
+    except ValueError as error:
+        raise StartError(f"the fork server has sent an {error}") from error
+    if response.rejected:
+        raise StartError(response.rejected)
+
+
+async def _stop_server(server: spawn.ChildProcess, channel: socket.socket) -> None:
+    with contextlib.suppress(OSError):
+        channel.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(server.wait(), _STOP_TIMEOUT_S)
+    if server.returncode is None:
+        platform.signal_group(server.pid, signal.SIGKILL)
+        await server.wait()
+
+
+@dataclass
+class _Entry:
+    """A fork server of the pool, from the request to start it until its end."""
+
+    started: asyncio.Future[ForkServer | Exception]
+    task: asyncio.Task[None] = field(init=False)
+    users: int = 0
+    timer: asyncio.TimerHandle | None = None
+
+
+class ForkServerPool:
+    """The fork servers of a process, one for each version. Get it with `process.resources.get(ForkServerPool)`."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._idle_s = read_idle_s(os.environ)
+        self._entries: dict[str, _Entry] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        """With those of the servers that are ending."""
+
+    @contextlib.asynccontextmanager
+    async def acquire(self, version: Version) -> AsyncIterator[ForkServer]:
+        """Yields the fork server of `version`, which is started if necessary. Raises StartError.
+
+        The processes that were forked from it end with it. So stay in the block while they run.
+        """
+        entry = self._entries.get(version.id) or self._start(version)
+        entry.users += 1
+        if entry.timer is not None:
+            entry.timer.cancel()
+        try:
+            server = await asyncio.shield(entry.started)
+            if isinstance(server, Exception):
+                raise StartError(errors.get_message(server)) from server
+            yield server
+        finally:
+            entry.users -= 1
+            if not entry.users and self._entries.get(version.id) is entry:
+                entry.timer = asyncio.get_running_loop().call_later(self._idle_s, self._end, version.id)
+
+    def end_idle(self, retained: Collection[str]) -> None:
+        """Ends the fork servers that are not in use, except those of the versions with the ids `retained`."""
+        for version_id, entry in list(self._entries.items()):
+            if not entry.users and version_id not in retained:
+                self._end(version_id)
+
+    async def close(self) -> None:
+        """Ends all fork servers, and with them their processes."""
+        for version_id in list(self._entries):
+            self._end(version_id)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _start(self, version: Version) -> _Entry:
+        entry = self._entries[version.id] = _Entry(asyncio.get_running_loop().create_future())
+        entry.task = asyncio.create_task(self._run(version, entry), name=f"fork server of {version.application}")
+        self._tasks.add(entry.task)
+        entry.task.add_done_callback(self._tasks.discard)
+        return entry
+
+    async def _run(self, version: Version, entry: _Entry) -> None:
+        try:
+            async with _open_fork_server(self._process, version) as server:
+                entry.started.set_result(server)
+                await server.server.wait()
+                self._remove(version.id, entry)
+        except Exception as error:
+            self._remove(version.id, entry, error)
+
+    def _end(self, version_id: str) -> None:
+        entry = self._entries[version_id]
+        self._remove(version_id, entry, StartError("the fork server was stopped"))
+        entry.task.cancel()
+
+    def _remove(self, version_id: str, entry: _Entry, error: Exception | None = None) -> None:
+        if self._entries.get(version_id) is entry:
+            del self._entries[version_id]
+        if entry.timer is not None:
+            entry.timer.cancel()
+        if error is not None and not entry.started.done():
+            entry.started.set_result(error)
+
+
+def read_idle_s(environ: Mapping[str, str]) -> float:
+    """Returns how long an unused fork server is kept. Raises UsageError if the variable is invalid."""
+    text = environ.get(IDLE_VARIABLE, "").strip()
+    with contextlib.suppress(ValueError):
+        if 0 <= (idle_s := float(text or IDLE_S)) < 1e9:
+            return idle_s
+    raise errors.UsageError(f"{IDLE_VARIABLE}={text[:64]}: expected seconds from 0, for example 600")
+
+
+def _create_socket_pair(
+    own_ends: contextlib.ExitStack, other_ends: contextlib.ExitStack, kind: int
+) -> tuple[socket.socket, socket.socket]:
+    """Returns this process's end, which does not block, and the other one's. Each is closed by its stack."""
+    own_end, other_end = socket.socketpair(type=kind)
+    own_end.setblocking(False)
+    return own_ends.enter_context(own_end), other_ends.enter_context(other_end)
+
+
+async def _wait_until_readable(descriptor: int) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(descriptor)

@@ -1,0 +1,59 @@
+"""Copies the output of a sandboxed process to a log file. The process gets only a pipe, so the file stays bounded."""
+
+from __future__ import annotations
+
+import asyncio
+import codecs
+import os
+from pathlib import Path
+
+from sixfold.telemetry import logs
+
+_CHUNK_BYTES = 64 * 1024
+_DRAIN_CHUNKS_MAX = 16
+"""A pipe holds at most 1 MiB. More would come from a process that is still writing."""
+_TAIL_CHARS = 4096
+
+
+class Output:
+    """A pipe whose content is appended to the log `name`."""
+
+    def __init__(self, log_dir: Path, name: str) -> None:
+        self._file = logs.BoundedFile(log_dir / f"{name}{logs.SUFFIX}")
+        reader, writer = os.pipe()
+        os.set_blocking(reader, False)
+        self._reader = os.fdopen(reader, "rb", buffering=0)
+        self.writer = os.fdopen(writer, "wb", buffering=0)
+        """The end for the process. Close it after passing it on."""
+        self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
+        self._tail = ""
+        asyncio.get_running_loop().add_reader(reader, self._copy)
+
+    @property
+    def last_line(self) -> str:
+        """The last line that is not empty."""
+        return self._tail.rstrip().rpartition("\n")[2].strip()
+
+    def _copy(self) -> bool:
+        """Copies one chunk. Returns False if the pipe is empty."""
+        data = self._reader.read(_CHUNK_BYTES)
+        if data == b"":
+            asyncio.get_running_loop().remove_reader(self._reader.fileno())
+        if not data:
+            return False
+        text = self._decoder.decode(data)
+        self._file.write(text)
+        self._tail = (self._tail + text)[-_TAIL_CHARS:]
+        return True
+
+    def close(self) -> None:
+        """Copies what is in the pipe, and closes it. Later calls have no effect."""
+        if self._reader.closed:
+            return
+        for _ in range(_DRAIN_CHUNKS_MAX):
+            if not self._copy():
+                break
+        asyncio.get_running_loop().remove_reader(self._reader.fileno())
+        self._reader.close()
+        self.writer.close()
+        self._file.close()

@@ -1,0 +1,212 @@
+"""Supervises one worker of a released function. `supervisor/child.py` decides when it is started and stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+from sixfold.bus.base import BusError
+from sixfold.process import Process
+from sixfold.release.protocol import Failed, WorkerArguments, WorkerMessage
+from sixfold.supervisor import entrypoint, spawn
+from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
+from sixfold.supervisor.plan import ProcessSpec
+from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
+from sixfold_functions.serverless.host.members import Members
+from sixfold_functions.serverless.model import WorkerStatus
+
+PREFIX = "released"
+"""Worker processes and their logs are named `released.FUNCTION.SLOT`."""
+CRASH_LOOP = 3
+"""After this many failures in a row, a worker is a problem of its function."""
+_ENTRY = "sixfold.release.worker:main"
+_REASON_CHARS_MAX = 1000
+_STATES: dict[ChildState, Literal["starting", "running", "stopping", "waiting", "halted"]] = {
+    ChildState.STARTING: "starting",
+    ChildState.RUNNING: "running",
+    ChildState.STOPPING: "stopping",
+    ChildState.WAITING: "waiting",
+    ChildState.STOPPED: "halted",
+}
+
+
+@dataclass
+class _Run:
+    """One process of a worker. It has ended when everything that belongs to it is released."""
+
+    forked: ForkedChild
+    task: asyncio.Task[int]
+
+    @property
+    def pid(self) -> int:
+        return self.forked.pid
+
+    @property
+    def returncode(self) -> int | None:
+        return self.forked.returncode
+
+    def send_signal(self, number: int, /) -> None:
+        self.forked.send_signal(number)
+
+    async def wait(self) -> int:
+        return await self.task
+
+
+class Worker:
+    """A worker that is restarted after each crash, until `retire` is called."""
+
+    def __init__(
+        self,
+        process: Process,
+        pool: ForkServerPool,
+        members: Members,
+        spec: WorkerSpec,
+        slot: int,
+        on_change: Callable[[], None],
+    ) -> None:
+        """Starts the worker. No other worker of its function may have the number `slot`."""
+        self.spec = spec
+        self.slot = slot
+        self.name = f"{PREFIX}.{spec.declaration.name}.{slot}"
+        self.has_been_ready = False
+        self._pool = pool
+        self._members = members
+        self._on_change = on_change
+        self._retired = asyncio.Event()
+        self._crashes = 0
+        self._error = ""
+        self._last_line = ""
+        self._child = Child(
+            ProcessSpec(name=self.name, command=()),
+            log=None,
+            clock=process.clock,
+            rng=random.Random(),  # noqa: S311 (spreads restarts, guards nothing)
+            environment={},
+            spawner=self,
+            on_change=self._on_child_change,
+            explain=lambda code: self._error or describe_exit(code, self._last_line),
+        )
+        self._child.apply(ChildEvent.START)
+
+    @property
+    def is_running(self) -> bool:
+        return self._child.state is ChildState.RUNNING
+
+    @property
+    def is_retired(self) -> bool:
+        return self._retired.is_set()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether no process runs, and none will be started: it was retired, or has stopped for good."""
+        return self._child.state is ChildState.STOPPED
+
+    def retire(self) -> None:
+        """Asks the worker to finish its current work and to end."""
+        if not self.is_retired:
+            self._retired.set()
+            self._child.apply(ChildEvent.STOP)
+            self._on_change()
+
+    async def close(self) -> None:
+        """Waits for the worker's tasks. Call it when the worker has ended."""
+        await self._child.close()
+
+    def get_status(self) -> WorkerStatus:
+        status = self._child.status()
+        return WorkerStatus(
+            process=self.name,
+            version_id=self.spec.version.id,
+            number=self.spec.version.number,
+            revision=self.spec.revision,
+            is_canary=self.spec.is_canary,
+            state="stopping" if self.is_retired else _STATES[self._child.state],
+            pid=status.pid,
+            crashes=self._crashes,
+            reason=((self._error if self.has_ended else "") or status.reason)[:_REASON_CHARS_MAX],
+        )
+
+    def find_problem(self) -> str:
+        """Returns why the worker does no work, if another restart is unlikely to help; otherwise an empty string."""
+        if self.is_running or self.is_retired:
+            return ""
+        status = self.get_status()
+        if self.has_ended:
+            return f"version {status.number} has stopped for good: {status.reason}"
+        if self._child.failures >= CRASH_LOOP:
+            verb = "keeps crashing" if self.has_been_ready else "does not start"
+            return f"version {status.number} {verb}: {status.reason.removeprefix('cannot start: ')}"
+        return ""
+
+    def _on_child_change(self, child: Child) -> None:
+        self.has_been_ready |= child.state is ChildState.RUNNING
+        self._crashes += child.state is ChildState.WAITING
+        self._on_change()
+
+    async def spawn(self, launch: spawn.Launch) -> spawn.ChildProcess:
+        """Forks a process for `Child`. Raises SixfoldError and OSError."""
+        self._error = self._last_line = ""
+        async with contextlib.AsyncExitStack() as stack:
+            server = await self._unless_retired(stack)
+            forked = await server.start(
+                entry=_ENTRY,
+                argument=self._build_arguments(server),
+                name=self.name,
+                variables={**launch.environment, entrypoint.MEMBER_VARIABLE: self._members.format_name(self.slot)},
+                descriptors=launch.descriptors,
+            )
+            return _Run(forked, asyncio.create_task(self._follow(forked, stack.pop_all()), name=self.name))
+
+    async def _unless_retired(self, stack: contextlib.AsyncExitStack) -> ForkServer:
+        """Returns the fork server, which `stack` releases. A stop does not wait for its installation or import."""
+
+        async def acquire() -> ForkServer:
+            server = await stack.enter_async_context(self._pool.acquire(self.spec.version))
+            await self._members.remove_ended()
+            return server
+
+        tasks = acquiring, _ = asyncio.create_task(acquire()), asyncio.create_task(self._retired.wait())
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        if self.is_retired:
+            raise StartError("it is no longer needed")
+        return acquiring.result()
+
+    def _build_arguments(self, server: ForkServer) -> WorkerArguments:
+        return WorkerArguments(
+            function=self.spec.declaration.name,
+            version_id=self.spec.version.id,
+            placement=self.spec.placement,
+            stops_at_dead_letter=self.spec.stops_at_dead_letter,
+            module_file=server.module_file,
+            data_dir=os.fspath(server.launch.data_dir),
+            bus_url=server.launch.bus_url,
+        )
+
+    async def _follow(self, forked: ForkedChild, lease: contextlib.AsyncExitStack) -> int:
+        """Handles the messages of a process until it ends. Returns its exit code."""
+        async with lease:
+            lease.push_async_callback(forked.close)
+            with contextlib.suppress(ValueError):  # the user's code can write to the channel
+                while (message := await forked.channel.receive(WorkerMessage)) is not None:
+                    self._on_message(message)
+            code = await forked.wait()
+        self._last_line = forked.output.last_line
+        self._members.mark_ended(self.slot)
+        with contextlib.suppress(BusError):  # the next start of a worker tries again
+            await self._members.remove_ended()
+        return code
+
+    def _on_message(self, message: WorkerMessage) -> None:
+        if isinstance(message, Failed):
+            self._error = message.reason[:_REASON_CHARS_MAX]

@@ -1,0 +1,41 @@
+"""What the host tells a fork server and a worker, and what a worker reports."""
+
+from __future__ import annotations
+
+import msgspec
+
+from sixfold.bus.base import Placement
+
+FORKED = b"forked"
+"""The fork server's first message about a child, with a descriptor of the process. The second is the exit code. Any
+other first message is the reason why it could not fork."""
+
+
+class Setup(msgspec.Struct, frozen=True, kw_only=True):
+    """The argument of a fork server."""
+
+    module_file: str
+    bus_url: str
+    imports_module: bool = True
+    """False if the import leaves something that processes cannot share. Each child then imports the module itself."""
+
+
+class WorkerArguments(msgspec.Struct, frozen=True, kw_only=True):
+    """The argument of a worker."""
+
+    function: str
+    version_id: str
+    placement: Placement
+    stops_at_dead_letter: bool
+    module_file: str
+    data_dir: str
+    bus_url: str
+
+
+class Failed(msgspec.Struct, frozen=True, tag=True):
+    """The worker is about to end with an error."""
+
+    reason: str
+
+
+WorkerMessage = Failed
