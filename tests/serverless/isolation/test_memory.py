@@ -1,0 +1,84 @@
+"""The memory limit counts what real processes use, and nothing that they only reserve."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import pytest
+
+from sixfold.clock import SystemClock
+from sixfold_functions.serverless.isolation import memory
+
+LIMIT_MB = 64
+HOLD = "import os; data = b'x' * (24 << 20); os.read(0, 1)"
+ORDINARY = """
+import mmap, os, threading
+for _ in range(32):
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+reserved = mmap.mmap(-1, 1 << 30, flags=mmap.MAP_PRIVATE)
+with open("table", "wb+") as file:
+    file.truncate(100 << 20)
+    table = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+sum(table[::4096])
+shared = b"x" * (30 << 20)
+for _ in range(3):
+    if not os.fork():
+        os.read(0, 1)
+        os._exit(0)
+print(flush=True)
+os.read(0, 1)
+"""
+
+
+class CountingClock(SystemClock):
+    """Counts the measurements."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sleeps = asyncio.Semaphore(0)
+
+    async def sleep(self, seconds: float) -> None:
+        self.sleeps.release()
+        await super().sleep(seconds)
+
+
+async def start(source: str, directory: Path) -> asyncio.subprocess.Process:
+    pipe = asyncio.subprocess.PIPE
+    command = (sys.executable, "-S", "-W", "ignore", "-c", source)
+    return await asyncio.create_subprocess_exec(*command, cwd=directory, stdin=pipe, stdout=pipe)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        pytest.param("import os; data = b'x' * (70 << 20); os.read(0, 1)", id="itself"),
+        pytest.param(
+            "import mmap, os; m = mmap.mmap(-1, 70 << 20); m[::4096] = bytes(70 << 8); os.read(0, 1)", id="shared"
+        ),
+        pytest.param(
+            "import subprocess, sys, threading\n"
+            f"for _ in range(3): threading.Thread(target=subprocess.run, args=([sys.executable, '-c', {HOLD!r}],)).start()",
+            id="with its subprocesses",
+        ),
+    ],
+)
+async def test_a_process_above_its_limit_is_killed(source: str, tmp_path: Path) -> None:
+    child = await start(source, tmp_path)
+    assert await memory.enforce_limit(SystemClock(), child.pid, LIMIT_MB) == "exceeded its memory limit of 64 MB"
+    await child.communicate(b"\n")
+    assert child.returncode == -9
+
+
+async def test_stacks_reserved_addresses_mapped_files_and_forks_do_not_count(tmp_path: Path) -> None:
+    child, clock = await start(ORDINARY, tmp_path), CountingClock()
+    assert child.stdout
+    await child.stdout.readline()
+    limit_task = asyncio.create_task(memory.enforce_limit(clock, child.pid, LIMIT_MB))
+    measured_task = asyncio.create_task(clock.sleeps.acquire())
+    await asyncio.wait([limit_task, measured_task], return_when=asyncio.FIRST_COMPLETED)
+    limit_task.cancel()
+    measured_task.cancel()
+    await child.communicate(b"\n")
+    assert child.returncode == 0

@@ -1,0 +1,120 @@
+"""Who may give a version a role, and what its processes can do with it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import boto3
+import pytest
+from tests.functions.iam import principals
+from tests.functions.iam.principals import call
+from tests.functions.kms.local_system import System, document
+from tests.serverless.isolation.launches import NAME, TRUST, create_role, create_version, start_probe
+from tests.support.waiting import eventually
+
+from sixfold.credentials import Principal
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.aws.service import Call
+from sixfold_functions.iam import client as iam
+from sixfold_functions.iam import credential_files, policy_check
+from sixfold_functions.serverless.isolation import role
+
+IDENTIFY = f"""
+    import sys; sys.path.append({str(Path(boto3.__path__[0]).parent)!r})  # instead of a requirements.txt
+    import boto3
+    result = boto3.client("sts").get_caller_identity()["Arn"]
+"""
+ENCRYPT_FIELD = """
+    import pathlib
+    from sixfold.bus import open_bus
+    from sixfold.process import Process
+    from sixfold_functions.kms import field_encryption
+    bus = await open_bus().__aenter__()
+    keys = field_encryption.open_keys(Process(name="probe", data_dir=pathlib.Path("/tmp"), registry=None, bus=bus))
+    result = len((await keys.get_encryption_key("alias/payments", {}, 1))[0])
+"""
+
+
+async def call_as_role(system: System, **configuration: Any) -> iam.ApiCall:
+    session = await role.assume_role(system.process, await create_version(system.process, **configuration))
+    request = Call(
+        "id", "lambda", "CreateFunction", {}, Principal(session.kind, session.role, session), "", "", "", False
+    )
+    return iam.ApiCall(system.process, request, iam.CallRecorder(system.process, "/tests"))
+
+
+async def test_a_role_needs_pass_role_and_must_trust_the_service_for_this_application(system: System) -> None:
+    to_lambda = {"StringEquals": {"iam:PassedToService": "lambda.amazonaws.com"}}
+    passing = {"Effect": "Allow", "Action": "iam:PassRole", "Resource": f"{principals.ACCOUNT}:role/app-*"}
+    request = await call_as_role(system, **await create_role(system, passing | {"Condition": to_lambda}, name="ci"))
+    for_shop = {"ArnLike": {"aws:SourceArn": f"arn:aws:lambda:eu-north-1:000000000000:function:{NAME}"}}
+    trusted = {"Effect": "Allow", "Principal": {"Service": role.SERVICE}, "Action": "sts:AssumeRole"}
+    arn = await principals.create_role(system, "app-shop", document(trusted | {"Condition": for_shop}))
+    await principals.create_role(system, "app-people", principals.trust(f"{principals.ACCOUNT}:root"))
+    await principals.create_role(system, "admin", TRUST)
+
+    assert (await role.resolve_role(request, "app-shop", NAME)).arn == arn
+    assert await role.resolve_role(request, arn, NAME) == await role.resolve_role(request, "app-shop", NAME)
+    for name, application, code in (
+        ("admin", NAME, "AccessDeniedException"),
+        (f"{principals.ACCOUNT}:role/app-x/admin", NAME, "InvalidParameterValueException"),
+        ("app-shop", "another", "InvalidParameterValueException"),
+        ("app-people", NAME, "InvalidParameterValueException"),
+        ("app-missing", NAME, "InvalidParameterValueException"),
+    ):
+        with pytest.raises(AwsError) as caught:
+            await role.resolve_role(request, name, application)
+        assert caught.value.code == code, name
+
+
+async def test_a_version_has_the_renewed_credentials_of_its_role(
+    system: System, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(credential_files, "CHECK_S", 0.05)
+    await system.create_key()
+    configuration = await create_role(system, {"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"})
+    basic = "arn:aws:iam::aws:policy/service-role/AWSLambdaBasicExecutionRole"
+    await call((await principals.operator(system)).attach_role_policy, RoleName="worker", PolicyArn=basic)
+    async with start_probe(system.process, await create_version(system.process, **configuration)) as probe:
+        assert await probe.run(ENCRYPT_FIELD) == 32
+        assert await probe.run(IDENTIFY) == f"arn:aws:sts::000000000000:assumed-role/worker/{NAME}"
+        assert "AccessDenied" in await probe.run("boto3.client('kms').list_keys()")
+
+        read_expiry = "from sixfold_functions.iam import client; result = client.read_credentials().expires_at_s"
+        first_expiry_s = await probe.run(read_expiry)
+        system.clock.ahead_s += 1801
+
+        async def is_renewed() -> bool:
+            return bool(await probe.run(read_expiry) >= first_expiry_s + 1800)
+
+        await eventually(is_renewed, "the credentials are renewed")
+
+
+async def test_without_a_role_a_version_has_no_credentials(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAOFTHEOPERATOR")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "of the operator")
+    async with start_probe(system.process, await create_version(system.process)) as probe:
+        assert (await probe.run(IDENTIFY)).startswith("NoCredentialsError")
+        assert "release the function with a role" in await probe.run(ENCRYPT_FIELD)
+
+
+async def test_a_changed_or_replaced_role_gives_no_credentials(system: System) -> None:
+    version = await create_version(system.process, **await create_role(system))
+    operator = await principals.operator(system)
+    people = principals.trust(f"{principals.ACCOUNT}:root")
+    await call(operator.update_assume_role_policy, RoleName="worker", PolicyDocument=people)
+    with pytest.raises(role.RoleError, match=r"no longer trusts lambda\.amazonaws\.com"):
+        await role.issue_credentials(system.process, version)
+    await call(operator.delete_role, RoleName="worker")
+    with pytest.raises(role.RoleError, match="was deleted; release"):
+        await role.issue_credentials(system.process, version)
+    await create_role(system)
+    with pytest.raises(role.RoleError, match="the role of that name is a new one"):
+        await role.issue_credentials(system.process, version)
+
+
+def test_the_check_of_policies_knows_lambda() -> None:
+    for action in ("lambda:CreateFunction", "lambda:InvokeFunction"):
+        assert policy_check.find_action_problem(action) is None
+    assert policy_check.find_resource_problem(role.format_function_arn(NAME)) is None
