@@ -4,28 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import json
 import textwrap
-import uuid
-import zipfile
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, document, running_system
-from tests.support import buses
+from tests.support import buses, projects
 
 from sixfold.capability import Capability
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
-from sixfold_functions.serverless.build import installation, objects
+from sixfold_functions.serverless.build import installation
 from sixfold_functions.serverless.isolation.launch import Launch, open_launch
 from sixfold_functions.serverless.model import Configuration, Version
 
-NAME, ID = "shop", "id-of-shop"
+NAME, ID = "shop", "id-shop"
+_PROBE = Path(__file__).with_name("probe.py").read_text()
 TRUST = document({"Effect": "Allow", "Principal": {"Service": "lambda.amazonaws.com"}, "Action": "sts:AssumeRole"})
 
 
@@ -55,19 +54,13 @@ async def create_role(system: System, *statements: Mapping[str, Any], name: str 
     return {"role_arn": arn, "role_id": (await iam.read_directory(system.process)).roles[name].unique_id}
 
 
-async def create_version(process: Process, application_id: str = ID, **configuration: Any) -> Version:
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        archive.write(Path(__file__).with_name("probe.py"), "probe.py")
-    return Version(
-        id=uuid.uuid4().hex,
-        application=NAME,
-        application_id=application_id,
-        number=1,
-        code=await objects.store_code(process, application_id, buffer.getvalue(), "probe.py"),
-        configuration=Configuration(**configuration),
-        created_at_ms=0,
-    )
+async def create_version(process: Process, application: str = NAME, **configuration: Any) -> Version:
+    """The version has boto3 and the client of KMS."""
+    files = {"probe.py": _PROBE, "requirements.txt": "sixfold[services]"}
+    version = await projects.store_version(process, files, application=application, entry_point="probe.py")
+    lock_digest, _ = await installation.lock_dependencies(process, version, None)
+    code = replace(version.code, lock_digest=lock_digest)
+    return replace(version, code=code, configuration=Configuration(**configuration))
 
 
 @contextlib.asynccontextmanager

@@ -33,7 +33,7 @@ async def test_a_version_sees_its_own_files_and_no_others(system: System, monkey
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "of the operator")
     outside = system.data_dir.with_name("notes.txt")
     outside.write_text("of the operator")
-    other = await create_version(system.process, "id-of-another")
+    other = await create_version(system.process, "another")
     async with start_probe(system.process, other) as other_probe:
         await other_probe.run("import os; open(os.environ['SIXFOLD_DATA_DIR'] + '/row', 'w'); open('/tmp/row', 'w')")
         assert (other_probe.launch.data_dir / "row").exists()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
-import boto3
 import pytest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call
@@ -20,11 +18,7 @@ from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import credential_files, policy_check
 from sixfold_functions.serverless.isolation import role
 
-IDENTIFY = f"""
-    import sys; sys.path.append({str(Path(boto3.__path__[0]).parent)!r})  # instead of a requirements.txt
-    import boto3
-    result = boto3.client("sts").get_caller_identity()["Arn"]
-"""
+IDENTIFY = "import boto3; result = boto3.client('sts').get_caller_identity()['Arn']"
 ENCRYPT_FIELD = """
     import pathlib
     from sixfold.bus import open_bus

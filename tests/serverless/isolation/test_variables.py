@@ -15,6 +15,8 @@ from tests.serverless.isolation.launches import ID, NAME, create_role, create_ve
 
 from sixfold import platform
 from sixfold_functions.iam import client as iam
+from sixfold_functions.root_key import unseal_secrets
+from sixfold_functions.root_key.vault import open_vault
 from sixfold_functions.serverless.isolation import role
 from sixfold_functions.serverless.isolation.variables import (
     SERVICE_KEY,
@@ -58,8 +60,12 @@ async def test_only_the_processes_of_the_version_get_its_variables(system: Syste
     kms = principals.client(system, "kms", await system.operator(), "local")
     assert len((await call(kms.list_keys))["Keys"]) == 1
 
-    of_another = await create_version(system.process, "id-of-another", encrypted_variables=encrypted)
+    of_another = await create_version(system.process, "another", encrypted_variables=encrypted)
     assert await get_code(decrypt_variables(system.process, of_another)) == "InvalidParameterValueException"
+    unseal_secrets.get_marker_path(system.data_dir).touch()
+    (await system.process.resources.get(open_vault)).invalidate()
+    with pytest.raises(VariablesError, match="sixfold kms unseal"):
+        await decrypt_variables(system.process, version)
 
 
 async def test_no_policy_lets_a_user_use_or_choose_the_services_key(system: System) -> None:
