@@ -72,6 +72,8 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a commit, a fetch or a restore is running and advances, however slowly."""
     rate_limited: int = 0
     """Calls that currently wait for a permit of its rate limit."""
+    first_failures: int = 0
+    """Those of `failures` that were first attempts. So a record, a batch or a step counts once."""
     is_sleeping: bool = False
     """Whether this process only waits for its events, and then starts a worker."""
 
@@ -85,7 +87,7 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process", version=6):
+class ProcessMetricsReported(Event, topic="system.processes", key="process", version=7):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer
@@ -108,6 +110,10 @@ class ProcessMetricsReported(Event, topic="system.processes", key="process", ver
     counts: list[CountReport] = msgspec.field(default_factory=list)
     pid_namespace: str = ""
     """Identifies the machine and the container in which `pid` is valid; empty if unknown."""
+    released_version: str = ""
+    """The id of the released version that the process runs; empty if it was not released."""
+    priority: int = 0
+    """The priority of its workers in their consumer groups. It rises with each step of a release."""
 
 
 class ScheduleFired(Event, topic="system.schedule", key="function"):

@@ -251,6 +251,11 @@ class Placement(NamedTuple):
     excluded: frozenset[int] = frozenset()
     """Numbers that it never accepts."""
 
+    @property
+    def is_partial(self) -> bool:
+        """Whether the member leaves some numbers to others, as both versions do during a canary."""
+        return self.partitions is not None or bool(self.excluded)
+
     def accepts(self, number: int) -> bool:
         """Whether the member may own the partitions with this number."""
         return number not in self.excluded and (self.partitions is None or number in self.partitions)

@@ -19,6 +19,8 @@ from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetr
 
 INTERVAL_S = 5.0
 """Interval between reports while counters change: a third of Prometheus' usual scrape interval."""
+CANARY_INTERVAL_S = 0.25
+"""The same during a canary, whose rollback depends on the reports."""
 HEARTBEAT_S = 20.0
 """Interval between reports without changes. After three times this interval without a report, a process counts as gone
 (`gateway/function_status.py`)."""
@@ -38,6 +40,7 @@ class Counters:
     records: int = 0
     attempts: int = 0
     failures: int = 0
+    first_failures: int = 0
     dead_letters: int = 0
     emitted: int = 0
     fenced: int = 0

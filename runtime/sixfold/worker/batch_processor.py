@@ -301,6 +301,7 @@ class BatchProcessor(Processor):
         retries: list[queues.QueuedRecord] = []
         with_dropped_rows: set[object] = set()
         due_s = now_s
+        self._counters.first_failures += any(effects.attempts[index] == 1 for index in effects.failures)
         for index, item in enumerate(items):
             scope = self._get_ordering_scope(index, item.record, item.partition)
             error = effects.failures.get(index)
@@ -386,6 +387,7 @@ class BatchProcessor(Processor):
             # The batch may have records of partitions that stay with this worker. The others are skipped then.
             self._retry_later(queue, items, [len(items)], now_s)
             return
+        self._counters.first_failures += attempt == 1
         if self._function.uses_retry_topic and not isinstance(decision, retry.StopFunction):
             for item, own_attempt in zip(items, attempts, strict=True):
                 self._handle_failure(item, own_attempt, error, now_s)

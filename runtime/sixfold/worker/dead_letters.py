@@ -35,6 +35,7 @@ from sixfold.functions import AnyFunction, Function
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
 from sixfold.worker.handled_letters import HandledLetters, Mark
+from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.topic_monitor import fetch_used_topics
 
 # The format: the original record with additional headers for its position and the error.
@@ -71,15 +72,33 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     """Headers of the original record."""
     missing: str
     """Why the value is missing and must be read from the original topic; empty if it is present."""
+    version: str = ""
+    """The id of the released version that failed; empty if the function was not released."""
+
+
+class CanaryStoppedError(errors.DeclarationError):
+    """A worker with `stops_at_dead_letter` would have written a dead letter. The record stays uncommitted."""
 
 
 def to_dead_letter(
-    function: AnyFunction, record: Record, attempts: int, error: BaseException, redrives: int = 0
+    function: AnyFunction,
+    record: Record,
+    attempts: int,
+    error: BaseException,
+    redrives: int = 0,
+    *,
+    settings: WorkerSettings = DEFAULT,
 ) -> NewRecord:
     """Converts `record` to a dead letter, after `function` has failed to handle it `attempts` times.
 
     `error` is the last attempt's error. `redrives` is how often the record was sent back from the dead-letter topic.
+    Raises CanaryStoppedError if the worker's `settings` allow no dead letters.
     """
+    if settings.stops_at_dead_letter:
+        place = f"{record.topic}:{record.partition}:{record.offset}" if record.offset >= 0 else f"for {record.topic}"
+        raise CanaryStoppedError(
+            f"the record {place} would become a dead letter: {retry.describe(error)[:MESSAGE_CHARS_MAX]}"
+        ) from error
     stack = "".join(traceback.format_exception(error))
     details = {
         "original-topic": record.topic,
@@ -94,6 +113,8 @@ def to_dead_letter(
         # Keep the end of the stack, because it names the line that raised.
         "error-stack": stack[-STACK_CHARS_MAX:],
     }
+    if settings.version:
+        details["version"] = settings.version
     return NewRecord(
         topic=function.dead_letter_topic,
         partition=0,  # `DeadLetters` reads only this partition
@@ -128,6 +149,7 @@ def parse_dead_letter(record: Record) -> DeadLetter:
         value=record.value,
         headers=strip_dead_letter_headers(record.headers),
         missing=details.get("missing", ""),
+        version=details.get("version", ""),
     )
 
 
@@ -190,12 +212,15 @@ class FailureTopics:
     smaller.
     """
 
-    def __init__(self, bus: Bus, function: AnyFunction, clock: clocks.Clock, counters: Counters) -> None:
+    def __init__(
+        self, bus: Bus, function: AnyFunction, clock: clocks.Clock, counters: Counters, settings: WorkerSettings
+    ) -> None:
         self.names = frozenset({function.dead_letter_topic, function.retry_topic})
         self._bus = bus
         self._function = function
         self._clock = clock
         self._counters = counters
+        self._settings = settings
 
     async def store(self, records: deque[NewRecord]) -> None:
         """Publishes `records` in order to their retry or dead-letter topics. Removes each stored one from the deque.
@@ -227,7 +252,7 @@ class FailureTopics:
             original = Record(
                 record.topic, -1, -1, clocks.now_ms(self._clock), record.key, record.value, record.headers
             )
-            letters[id(record)] = to_dead_letter(self._function, original, 1, error)
+            letters[id(record)] = to_dead_letter(self._function, original, 1, error, settings=self._settings)
             self._counters.dead_letters += 1
             structlog.get_logger().error(
                 "event of a timer sent to dead-letter topic",
@@ -268,7 +293,8 @@ class FailureTopics:
         """Converts a record that is too large for the retry topic to a dead letter. `reason` is the error message."""
         retry_record = Record(record.topic, 0, 0, 0, record.key, record.value, record.headers)
         original, attempt, redrives = retry.parse_retry_record(retry_record)
-        return to_dead_letter(self._function, original, attempt - 1, RecordTooLargeError(reason), redrives)
+        error = RecordTooLargeError(reason)
+        return to_dead_letter(self._function, original, attempt - 1, error, redrives, settings=self._settings)
 
     async def _publish(self, record: NewRecord, limits: dict[str, int]) -> str:
         """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""

@@ -388,6 +388,7 @@ class Partition:
         "backlog_bytes",
         "backlog_records",
         "base",
+        "commits_attempts",
         "deduplicator",
         "highest",
         "is_ahead",
@@ -452,6 +453,8 @@ class Partition:
         """Whether records failed, or finished out of order, since the last commit was prepared."""
         self.attempts = offset_metadata.decode_attempts(base, metadata)
         """Number of failed attempts by offset, for unfinished records."""
+        self.commits_attempts = True
+        """Whether those attempts also count for the partition's next owner."""
         self.journal_number = 0
         """Number of this partition in the journal."""
         self.suspects: set[int] = set()
@@ -548,7 +551,7 @@ class Partition:
         inherited = [(max(first, unread), end) for first, end in self._finished_ranges if end > unread]
         texts = (
             offset_metadata.encode(self.position, itertools.chain(self.offset_tracker.iter_ranges(), inherited)),
-            offset_metadata.encode_attempts(self.position, self.attempts),
+            offset_metadata.encode_attempts(self.position, self.attempts if self.commits_attempts else {}),
         )
         return ";".join(filter(None, texts))
 

@@ -392,7 +392,9 @@ class Processor(abc.ABC):
     def _send_to_dead_letters(self, item: queues.QueuedRecord, attempt: int, error: BaseException, reason: str) -> None:
         record, partition = item.record, item.partition
         original, _, redrives = self._unwrap_retry(record)
-        outputs = [dead_letters.to_dead_letter(self._function, original, attempt, error, redrives)]
+        outputs = [
+            dead_letters.to_dead_letter(self._function, original, attempt, error, redrives, settings=self._settings)
+        ]
         responder = self._function.target if isinstance(self._function, KeyByFunction) else self._function
         if responder.replies:
             reply = request_reply.build_failure_reply(original, self._function.name, error, self._process.clock)

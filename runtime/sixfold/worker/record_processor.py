@@ -168,6 +168,7 @@ class RecordProcessor(Processor):
             key_queue = self._queues.isolate(queue, item.record.key)
             due_s = now_s + self._wait_to_read_s(item.record, error)
             return self._postpone(key_queue, [item], due_s) is not queue
+        self._counters.first_failures += attempt == 1
         next_attempt = self._handle_failure(item, attempt, error, now_s)
         return next_attempt is None or self._postpone_record(queue, item, next_attempt.at_s)
 

@@ -39,7 +39,7 @@ from sixfold.resources import open_resources
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.journal import Journal
-from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, HEARTBEAT_S, INTERVAL_S, Counters
+from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topology import Topology
 from sixfold.worker import retry, topic_monitor
 from sixfold.worker.settings import DEFAULT, WorkerSettings
@@ -234,8 +234,8 @@ def format_reporter_name(process_name: str) -> str:
 class Reporter:
     """Publishes the metrics of a process as `ProcessMetricsReported` events.
 
-    While counters change, it publishes at most once in `interval_s` seconds (an argument of the constructor). Without
-    changes, it publishes every `HEARTBEAT_S` seconds.
+    While counters change, it publishes every `INTERVAL_S` seconds, and during a canary every `CANARY_INTERVAL_S`.
+    Without changes, it publishes every `HEARTBEAT_S` seconds.
     """
 
     def __init__(
@@ -245,14 +245,15 @@ class Reporter:
         *,
         refresh: Callable[[], None] = lambda: None,
         counts: Callable[[], list[CountReport]] = list,
-        interval_s: float = INTERVAL_S,
+        settings: WorkerSettings = DEFAULT,
     ) -> None:
         self._process = process
         self._name = format_reporter_name(process.name)
         self._counters = counters
         self._refresh = refresh
         self._counts = counts
-        self._interval_s = interval_s
+        self._settings = settings
+        self._interval_s = CANARY_INTERVAL_S if settings.placement.is_partial else INTERVAL_S
         self._started_at_ms = clocks.now_ms(process.clock)
         self._publisher = publisher.Publisher(
             process.require_bus(), source=f"/processes/{process.name}", clock=process.clock
@@ -303,6 +304,8 @@ class Reporter:
             batch_bounds=list(BATCH_BOUNDS),
             functions=functions,
             counts=counts,
+            released_version=self._settings.version,
+            priority=self._settings.placement.priority,
         )
         await self._publisher.publish(event)
         self.last, self._last_s = event, now
@@ -363,7 +366,7 @@ async def _run_workers(
     running_functions = await process.resources.get(RunningFunctions)
     for run in function_runners:
         running_functions.add(run)
-    reporter = Reporter(process, running_functions.counters, refresh=running_functions.refresh)
+    reporter = Reporter(process, running_functions.counters, refresh=running_functions.refresh, settings=settings)
     reports = asyncio.create_task(reporter.run(), name="report")
     monitor = contextlib.nullcontext() if process.replace is None else LoopMonitor(function_runners)
     tasks = [asyncio.create_task(run.run(stopping), name=run.function.name) for run in function_runners]

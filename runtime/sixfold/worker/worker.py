@@ -23,7 +23,15 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import has_transactions, offset_metadata, supports_static_membership
-from sixfold.bus.base import BusError, BusUnavailableError, FencedError, Record, TopicPartition, UnknownTopicError
+from sixfold.bus.base import (
+    BusError,
+    BusUnavailableError,
+    FencedError,
+    Record,
+    TopicPartition,
+    TopicSpec,
+    UnknownTopicError,
+)
 from sixfold.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
 from sixfold.pause import PausedError, PauseReader
 from sixfold.process import Process
@@ -205,6 +213,7 @@ class Worker:
         self._joined = False
         self._is_assigning = False
         self._opened = False
+        self._has_start_offsets = False
         self._assignments = 0
         self._restart_requested = asyncio.Event()
         self.topics = tuple(function.sources if topics is None else topics)
@@ -227,7 +236,7 @@ class Worker:
         self._committer = Committer(
             function.name,
             self._consumer,
-            FailureTopics(bus, function, bus_clock, self.counters),
+            FailureTopics(bus, function, bus_clock, self.counters, settings),
             bus_clock,
             settings,
             self.counters,
@@ -315,7 +324,21 @@ class Worker:
     @property
     def has_started(self) -> bool:
         """Whether the worker has passed its checks, and its group gets all events that are published from now on."""
-        return self._opened and (self.function.start.at != "latest" or (self._joined and not self._is_assigning))
+        return self._opened and (self._has_start_offsets or (self._joined and not self._is_assigning))
+
+    async def _check_start_offsets(self, topic_specs: Mapping[str, TopicSpec]) -> bool:
+        """Returns whether the start of each partition that the worker accepts is fixed. It may never get one."""
+        if self.function.start.at != "latest":
+            return True
+        committed = await self._bus.committed(self.function.name)
+        return all(
+            topic in topic_specs
+            and all(
+                (topic, number) in committed or not self._settings.placement.accepts(number)
+                for number in range(topic_specs[topic].partitions)
+            )
+            for topic in self.topics
+        )
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs until `stopping` is set. Then finishes running handlers, commits and leaves the group.
@@ -327,6 +350,7 @@ class Worker:
         topic_specs = await self._topic_monitor.start()
         self._outputs.update_topics(topic_specs)
         await self._copartitioning.start(topic_specs)
+        self._has_start_offsets = await self._check_start_offsets(topic_specs)
         tasks: list[asyncio.Task[Any]] = []
         try:
             async with self._consumer:
@@ -536,6 +560,7 @@ class Worker:
             partition = self._partition_class(
                 tp, self._consumer, state=self._get_or_create_state(tp.partition), base=base, metadata=metadata
             )
+            partition.commits_attempts = not self._settings.stops_at_dead_letter  # the old version gets all attempts
             self._fetcher.partitions[tp] = partition
             assigned.append(partition)
             # With "latest", reading would otherwise start at the end again, and skip records that arrived meanwhile.

@@ -124,8 +124,12 @@ class Attempt:
         try:
             return AttemptResult("completed", step.encode_result(result))
         except Exception as error:  # the step has had its effect, so the body must not take it for failed
-            self._parts.counters.failures += 1
+            self._count_failure()
             return AttemptResult("unrunnable", failure=failures.to_failure(error))
+
+    def _count_failure(self) -> None:
+        self._parts.counters.failures += 1
+        self._parts.counters.first_failures += self.task.attempt == 1
 
     def _create_context(self) -> StepContext:
         assert self.step is not None
@@ -153,7 +157,7 @@ class Attempt:
     def _describe(self, error: BaseException) -> AttemptResult:
         if isinstance(error, retry.AbandonedError):
             return AttemptResult("released")
-        self._parts.counters.failures += 1
+        self._count_failure()
         failure = failures.to_failure(error, self._workflow.raises)
         failures.log_dropped_attributes(self._create_context().log, failure)
         if not failure.declared:

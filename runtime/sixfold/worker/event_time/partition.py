@@ -194,7 +194,7 @@ class TimeOrderedPartition(Partition):
         checkpoint = self.build_checkpoint()
         texts = (
             offset_metadata.encode_time(offset_metadata.FRONTIER_PREFIX, origin.get_time_us(self.sequencer.frontier)),
-            offset_metadata.encode_attempts(checkpoint.offset, self.attempts),
+            offset_metadata.encode_attempts(checkpoint.offset, self.attempts if self.commits_attempts else {}),
             offset_metadata.encode_read(checkpoint.offset, max(checkpoint.read, checkpoint.outside_end)),
         )
         return ";".join(filter(None, texts))

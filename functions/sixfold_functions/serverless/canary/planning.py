@@ -1,0 +1,134 @@
+"""Plans a canary: its partitions, and the functions that stop at their first dead letter."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.bus import reader
+from sixfold.bus.base import Bus, Start, TopicPartition
+from sixfold.process import Process
+from sixfold.worker.dead_letters import parse_dead_letter
+from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.model import LIVE, Canary, Declaration, Version
+
+TRAFFIC_MS = 10 * 60_000
+"""Events of this period count as a partition's traffic."""
+DEAD_LETTERS_MS = 24 * 3600_000
+"""A function without a dead letter in this period normally has none."""
+
+
+class CanaryError(errors.UsageError):
+    """The two versions cannot run side by side."""
+
+
+class Traffic(NamedTuple):
+    """The number of events in one partition of a topic."""
+
+    recent: int
+    stored: int
+
+
+async def plan_canary(process: Process, stable: Version, candidate: Version, partition_count: int) -> Canary:
+    """Returns a canary of `candidate` with `partition_count` partition numbers, preferably some with traffic.
+
+    Only functions that both versions have take part. Raises CanaryError and BusError.
+    """
+    bus, now_ms = process.require_bus(), clocks.now_ms(process.clock)
+    declarations = _list_common_functions(stable, candidate)
+    counts = await bus.count_partitions(sorted({topic for item in declarations for topic in item.topics}))
+    available = max(counts.values(), default=1)
+    if not 1 <= partition_count <= max(1, available - 1):
+        raise CanaryError(
+            f"expected a canary with 1 to {max(1, available - 1)} of the {available} partitions, found {partition_count}"
+        )
+    partitions = [TopicPartition(topic, number) for topic, count in counts.items() for number in range(count)]
+    traffic = await _measure_traffic(bus, partitions, now_ms - TRAFFIC_MS)
+    numbers = rank_numbers([item.topics for item in declarations], traffic)[:partition_count] or [0]
+    failed_ids = await _list_failed_versions(process, stable)
+    stopping = [
+        item.name
+        for item in declarations
+        if not await _has_dead_letters(bus, item, now_ms - DEAD_LETTERS_MS, ignored_ids=failed_ids)
+    ]
+    return Canary(
+        number=candidate.number,
+        weight=partition_count / available,
+        partitions=tuple(sorted(numbers)),
+        stops_at_dead_letter=tuple(stopping),
+    )
+
+
+def rank_numbers(functions: Sequence[Collection[str]], traffic: Mapping[TopicPartition, Traffic]) -> list[int]:
+    """Returns the partition numbers, the best for a canary first. `functions` has the topics of each function.
+
+    A good number has events for many functions, and is neither the busiest nor the quietest one.
+    """
+    totals: dict[int, int] = {}
+    for partition, counts in traffic.items():
+        totals[partition.partition] = totals.get(partition.partition, 0) + counts.recent
+    typical = statistics.median_low([total for total in totals.values() if total] or [0])
+
+    def rank(number: int) -> tuple[int, ...]:
+        inputs = [
+            [counts for topic in topics if (counts := traffic.get(TopicPartition(topic, number))) is not None]
+            for topics in functions
+        ]
+        active_count = sum(any(counts.recent for counts in partitions) for partitions in inputs)
+        used_count = sum(any(counts.stored for counts in partitions) for partitions in inputs)
+        return -active_count, -used_count, -sum(map(bool, inputs)), abs(totals[number] - typical), number
+
+    return sorted(totals, key=rank)
+
+
+def _list_common_functions(stable: Version, candidate: Version) -> list[Declaration]:
+    new = {item.name: item for item in candidate.declarations}
+    common = [item for item in stable.declarations if item.name in new]
+    if not common:
+        raise CanaryError(f"version {stable.number} has none of the new version's functions; release without a canary")
+    for item in common:
+        if changed := set(item.topics).symmetric_difference(new[item.name].topics):
+            raise CanaryError(
+                f"only one of the two versions of {item.name} reads {', '.join(sorted(changed))}, so some of these "
+                "events would wait until the canary ends; release without a canary"
+            )
+    return common
+
+
+async def _measure_traffic(
+    bus: Bus, partitions: Sequence[TopicPartition], since_ms: int
+) -> dict[TopicPartition, Traffic]:
+    if not partitions:
+        return {}
+    async with bus.assign(partitions, start=Start("timestamp", since_ms)) as consumer:
+        positions = {partition: consumer.position(partition) for partition in partitions}
+    ranges = {partition: await bus.offsets(partition) for partition in partitions}
+    return {partition: Traffic(end - positions[partition], end - start) for partition, (start, end) in ranges.items()}
+
+
+async def _list_failed_versions(process: Process, stable: Version) -> set[str]:
+    """Returns the ids of the application's versions that are no predecessors of `stable`, such as earlier canaries."""
+    catalog = await STORE.read(process)
+    alias = catalog.get_alias(stable.application, LIVE)
+    numbers = {stable.number, *(alias.previous_numbers if alias else ())}
+    return {
+        version.id for version in changes.list_versions(catalog, stable.application) if version.number not in numbers
+    }
+
+
+async def _has_dead_letters(bus: Bus, declaration: Declaration, since_ms: int, *, ignored_ids: Collection[str]) -> bool:
+    """Returns whether the function has written a dead letter since `since_ms`, except by the versions `ignored_ids`."""
+    partition = TopicPartition(declaration.dead_letter_topic, 0)
+    if not partition.topic or not await bus.count_partitions([partition.topic]):
+        return False
+    ends = await reader.end_offsets(bus, [partition])
+    async with bus.assign([partition], start=Start("timestamp", since_ms)) as consumer:
+        async for records in reader.read_to_end(consumer, ends):
+            letters = map(parse_dead_letter, records)
+            if any(letter.function == declaration.name and letter.version not in ignored_ids for letter in letters):
+                return True
+    return False

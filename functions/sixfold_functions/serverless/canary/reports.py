@@ -1,0 +1,75 @@
+"""Adds up the metrics reports of an application's workers, by version. Free of I/O."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from sixfold.telemetry.metrics import STUCK_RUNS
+from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
+from sixfold_functions.serverless.canary.verdict import Sample
+
+
+class _Entry(NamedTuple):
+    """The newest report of one function in one process."""
+
+    process: ProcessMetricsReported
+    function: FunctionReport
+
+
+class Reports:
+    """The newest report of each process that has run one of some versions.
+
+    Counters start at zero in each process. So a killed process and its successor are both kept.
+    """
+
+    def __init__(self, version_ids: Collection[str]) -> None:
+        self._version_ids = version_ids
+        self._newest: dict[tuple[str, int, int], ProcessMetricsReported] = {}
+
+    def add(self, report: ProcessMetricsReported) -> None:
+        """Keeps `report` if it is of one of the versions. Add the reports of a process in their order."""
+        if report.released_version in self._version_ids:
+            self._newest[report.process, report.pid, report.started_at_ms] = report
+
+    def summarize(self, function: str, version_id: str, priority_min: int = 0) -> Sample:
+        """Returns the counters of a version's workers that have at least `priority_min`."""
+        entries = [
+            _Entry(report, _count_stuck_runs(report, entry))
+            for report in self._newest.values()
+            if report.released_version == version_id and report.priority >= priority_min
+            for entry in report.functions
+            if entry.function == function
+        ]
+        return _add_up(sorted(entries, key=lambda entry: entry.process.started_at_ms))
+
+
+def _count_stuck_runs(report: ProcessMetricsReported, entry: FunctionReport) -> FunctionReport:
+    """Counts each stuck run of a workflow as a failure. An error in a workflow's body fails no attempt."""
+    labels = {"function": entry.function}
+    stuck = sum(count.count for count in report.counts if (count.metric, count.labels) == (STUCK_RUNS.name, labels))
+    return msgspec.structs.replace(entry, failures=entry.failures + stuck, first_failures=entry.first_failures + stuck)
+
+
+def _add_up(entries: Sequence[_Entry]) -> Sample:
+    reports = [entry.function for entry in entries]
+    latest = {entry.process.process: entry for entry in entries}
+    alive = [entry.function for entry in latest.values() if not entry.process.stopped]
+    histograms = itertools.zip_longest(*(report.duration_counts for report in reports), fillvalue=0)
+    return Sample(
+        records=sum(report.records for report in reports),
+        batch_records=sum(report.batch_records for report in reports),
+        attempts=sum(report.attempts for report in reports),
+        failures=sum(report.failures for report in reports),
+        first_failures=sum(report.first_failures for report in reports),
+        dead_letters=sum(report.dead_letters for report in reports),
+        duration_sum_s=sum(report.duration_sum_s for report in reports),
+        duration_counts=tuple(map(sum, histograms)),
+        crashes=max((report.restarts for report in reports), default=0),
+        halted=next((report.halted for report in reports if report.halted), ""),
+        running=sum(report.running for report in alive),
+        retrying=sum(report.retrying for report in alive),
+    )
