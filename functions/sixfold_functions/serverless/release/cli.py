@@ -1,0 +1,201 @@
+"""The commands `release`, `rollback`, `promote`, `versions` and `serverless delete`. They act as the operator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from sixfold.cli import base, output
+from sixfold.cli.command import Result, command
+from sixfold.errors import UsageError
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.waits import Wait
+from sixfold_functions.aws import frame
+from sixfold_functions.iam import client as iam
+from sixfold_functions.serverless import client
+from sixfold_functions.serverless.release import env_file, view
+
+app = typer.Typer(no_args_is_help=True)
+
+NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.", show_default=False)]
+NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return as soon as it has started.")]
+
+
+@command()
+async def release(
+    ctx: typer.Context,
+    file: Annotated[Path, typer.Argument(help="The file with the functions. Its directory is released.")],
+    name: Annotated[
+        str | None, typer.Option(help="The application.", show_default="the directory's name, as in shop/app.py")
+    ] = None,
+    canary: Annotated[
+        str | None, typer.Option(metavar="DURATION", help="First run it on some partitions, for example for 10m.")
+    ] = None,
+    canary_partitions: Annotated[int, typer.Option(metavar="N", help="How many partitions the canary gets.")] = 1,
+    memory: Annotated[int | None, typer.Option(metavar="MB", help="The memory limit of each worker.")] = None,
+    role: Annotated[str | None, typer.Option(help="The IAM role of the functions; '' removes it.")] = None,
+    env: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME[=VALUE]", help="Set a variable. Without a value, it gets the one in your shell."),
+    ] = None,
+    env_files: Annotated[
+        list[Path] | None, typer.Option("--env-file", metavar="FILE", help="Set the variables in a file of NAME=VALUE.")
+    ] = None,
+    unset_env: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Remove a variable.")] = None,
+    check: Annotated[bool, typer.Option("--check", help="Only run the checks.")] = False,
+    no_wait: NoWaitOption = False,
+    as_json: output.JsonOption = False,
+) -> Result:
+    """Check your functions, and let the system run them as a new version.
+
+    The memory limit, the role and the variables carry over from the live version. Exits with 1 if the release is
+    rejected or rolled back.
+
+    Example:  sixfold release app.py --canary 10m
+    """
+    from sixfold_functions.serverless.build import archive
+
+    if not file.is_file() or file.suffix != ".py":
+        raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
+    file = file.parent.resolve() / file.name
+    variables = {key: value for path in env_files or () for key, value in env_file.read(path).items()}
+    variables.update(env_file.parse_options(env or (), os.environ))
+    application = client.derive_name(file.parent.name, file.name) if name is None else name
+    options = client.Options(
+        entry_point=file.name,
+        memory_mb=memory,
+        role=role,
+        variables=variables,
+        unset_variables=tuple(unset_env or ()),
+        canary_s=0 if canary is None else client.parse_duration_s(canary),
+        canary_partitions=canary_partitions,
+        check_only=check,
+    )
+    options.validate()
+    async with _open_call(ctx, "UpdateFunctionCode", application) as call:
+        with Wait(f"packing {file.parent}"):
+            data = await asyncio.to_thread(archive.pack, file)
+        started = await client.start_release(
+            call, application, data, options, source=str(file), is_default_name=name is None
+        )
+        ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
+    return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+@command()
+async def rollback(
+    ctx: typer.Context,
+    name: NameArgument,
+    to: Annotated[int | None, typer.Option(metavar="VERSION", help="Return to this version.")] = None,
+    force: Annotated[bool, typer.Option("--force", help="Skip the checks.")] = False,
+    no_wait: NoWaitOption = False,
+    as_json: output.JsonOption = False,
+) -> Result:
+    """Return an application to the version before, or end its running release.
+
+    A second rollback goes further back. It does not undo the rows and events that a version has written.
+
+    Example:  sixfold rollback shop
+    """
+    async with _open_call(ctx, "UpdateAlias", name) as call:
+        started = await client.start_rollback(call, name, number=to, force=force)
+        ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
+    has_failed = ended.has_failed if ended.is_rollback else ended.state is client.ReleaseState.RELEASED
+    return Result(ended, view.format_result(ended), exit_code=int(has_failed))
+
+
+@command()
+async def promote(
+    ctx: typer.Context, name: NameArgument, no_wait: NoWaitOption = False, as_json: output.JsonOption = False
+) -> Result:
+    """End a canary early, and give all partitions to its version.
+
+    Example:  sixfold promote shop
+    """
+    async with _open_call(ctx, "UpdateAlias", name) as call:
+        ended = await _follow(call.process, await client.promote(call, name), is_quiet=as_json, no_wait=no_wait)
+    return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+@command()
+async def versions(
+    ctx: typer.Context,
+    name: Annotated[str | None, typer.Argument(help="An application, or one of its functions.")] = None,
+) -> Result:
+    """List the released applications, or show the versions, workers and releases of one.
+
+    Example:  sixfold versions shop
+    """
+    async with _open_call(ctx, "GetFunction", name or "") as call:
+        if name is None:
+            descriptions = await client.list_applications(call)
+            return Result(descriptions, view.format_applications(descriptions))
+        description = await client.describe(call, name)
+        return Result(description, view.format_application(description))
+
+
+@command(app)
+def delete(
+    ctx: typer.Context,
+    name: Annotated[str, typer.Argument(help="The application.", show_default=False)],
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+) -> Result:
+    """Stop the functions of an application, and delete its versions. Its topics, offsets and tables stay.
+
+    Example:  sixfold serverless delete shop
+    """
+
+    async def delete_application() -> None:
+        async with _open_call(ctx, "DeleteFunction", name) as call:
+            await client.delete_application(call, name)
+
+    if not yes and not sys.stdin.isatty():
+        raise UsageError(f"this deletes all versions of {name} and their variables; confirm it with --yes")
+    if not yes:
+        typer.confirm(f"Delete all versions of {name} and their variables?", abort=True, err=True)
+    base.run(delete_application())
+    return Result({"deleted": name}, f"Deleted {name}. Its workers stop now.")
+
+
+@contextlib.asynccontextmanager
+async def _open_call(ctx: typer.Context, operation: str, name: str) -> AsyncIterator[iam.ApiCall]:
+    """Yields a call of the operator. Raises UsageError unless a system runs, which does the work."""
+    if base.find_running_system(ctx) is None:
+        data_dir = base.get_settings(ctx).data_dir
+        raise UsageError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir")
+    async with base.process(ctx) as process:
+        call = frame.build_local_call("lambda", operation, {"functionName": name})
+        try:
+            yield iam.ApiCall(process, call, iam.CallRecorder(process, "/serverless"))
+        except AwsError as rejection:
+            raise frame.CallRejectedError(rejection) from rejection
+
+
+async def _follow(process: Process, started: client.Release, *, is_quiet: bool, no_wait: bool) -> client.Release:
+    """Prints the progress of a release until it has ended, and returns its last state."""
+    if no_wait:
+        return started
+    name = started.application
+    goes_on = f"It goes on in the system: `sixfold versions {name}` shows it"
+    if not started.is_rollback:
+        goes_on += f", and `sixfold rollback {name}` ends it"
+    progress, latest = view.Progress(), started
+    try:
+        with Wait(client.summarize(started), needs="functions", outcome=goes_on) as wait:
+            async for latest in client.follow(process, started.id):
+                wait.activity = client.summarize(latest)
+                wait.needs = "functions" if latest.state is client.ReleaseState.CHECKING else "serverless.host"
+                for line in () if is_quiet else progress.list_news(latest, process.clock.monotonic()):
+                    output.print_view(line)
+    except asyncio.CancelledError:
+        output.errors.print(f"The command stops waiting. {goes_on}.", markup=False, highlight=False, soft_wrap=True)
+        raise
+    return latest

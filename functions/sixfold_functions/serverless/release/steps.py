@@ -1,0 +1,384 @@
+"""The steps of a release. The run's id is the release's id. Each step is safe to repeat after a crash at any point.
+
+The checks and the canary are imported in their steps, because most systems never release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from sixfold import Retry, StepContext, errors, step
+from sixfold import clock as clocks
+from sixfold.catalog import load_catalog
+from sixfold.publisher import Publisher
+from sixfold_events import Tombstone
+from sixfold_events.types.serverless import ServerlessCatalogChanged
+from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.catalog import (
+    ALIASES,
+    APPLICATIONS,
+    FUNCTIONS,
+    RELEASES,
+    STATUS,
+    STORE,
+    Catalog,
+    format_key,
+)
+from sixfold_functions.serverless.model import (
+    LIVE,
+    Application,
+    Canary,
+    CheckResult,
+    Comparison,
+    Release,
+    ReleaseState,
+    Version,
+)
+from sixfold_functions.serverless.release import plan as plans
+from sixfold_functions.serverless.release import readiness
+from sixfold_functions.serverless.release.plan import Plan
+
+T = TypeVar("T")
+
+SETTLE_S = 1.0
+"""How long new workers must run without a crash before a release has succeeded."""
+CHECKS_TIMEOUT_S = 3600.0
+REASON_CHARS_MAX = 4000
+_UNTIL_DONE = Retry(attempts_max=sys.maxsize, backoff_max_s=5.0)
+"""For the steps that change the catalog. They fail only while the bus does, and a release must not end halfway."""
+_WAIT_TIMEOUT_S = readiness.TIMEOUT_S + 60
+_WATCH_TIMEOUT_S = plans.CANARY_S_MAX + _WAIT_TIMEOUT_S
+_POLL_INTERVAL_S = 0.1
+_PROGRESS_INTERVAL_S = 2.0
+
+
+class ReleaseError(errors.SixfoldError):
+    """A release must not go on. The message is the reason that users see."""
+
+
+class Rollout(msgspec.Struct, frozen=True, kw_only=True):
+    """A plan whose checks have passed."""
+
+    plan: Plan
+    version: Version
+    """With its dependencies and declarations. The step `publish` adds its number."""
+    canary: Canary | None = None
+    is_unchanged: bool = False
+
+
+class Ending(msgspec.Struct, frozen=True):
+    """How a release has ended."""
+
+    state: ReleaseState
+    reason: str = ""
+    redriven: int = 0
+
+
+@step(retry=_UNTIL_DONE)
+async def admit(plan: Plan, ctx: StepContext) -> None:
+    """Stores the release if the process that requested it has died before it could."""
+    async with STORE.lock(ctx.process) as catalog:
+        if ctx.run_id in catalog[RELEASES]:
+            release = catalog[RELEASES][ctx.run_id]
+        else:
+            release = plan.release
+            try:
+                plans.require_current(catalog, plan)
+            except plans.ConflictError as error:
+                now_ms = clocks.now_ms(ctx.process.clock)
+                release = replace(release, state=ReleaseState.REJECTED, reason=str(error), finished_at_ms=now_ms)
+            await STORE.write(ctx.process, RELEASES.put(release.id, release))
+    if release.finished_at_ms is not None:
+        raise ReleaseError(release.reason)
+
+
+@step(timeout_s=CHECKS_TIMEOUT_S)
+async def check(plan: Plan, ctx: StepContext) -> Rollout:
+    """Runs the checks, and plans the canary. Changes only the release's progress."""
+    if plan.checks == "skip":
+        return Rollout(plan=plan, version=plan.candidate)
+    return await _unless_aborted(ctx, _check(plan, ctx))
+
+
+async def _check(plan: Plan, ctx: StepContext) -> Rollout:
+    from sixfold_functions.serverless.build import checks
+    from sixfold_functions.serverless.canary import planning
+
+    live = _get_previous_version(await STORE.read(ctx.process), plan)
+    results: list[CheckResult] = []
+
+    async def on_result(result: CheckResult) -> None:
+        results.append(result)
+        await _update(ctx, checks=tuple(results))
+
+    checked = await checks.check(ctx.process, plan.candidate, live, on_result=on_result)
+    await _update(ctx, checks=checked.results)
+    if failed := [result for result in checked.results if result.problems]:
+        raise ReleaseError(f"the check `{failed[0].name}` has failed: {failed[0].problems[0]}"[:REASON_CHARS_MAX])
+    version = plan.candidate if plan.release.is_rollback else checked.version
+    _require_own_names(await STORE.read(ctx.process), version)
+    if live is not None and not plan.release.is_rollback and changes.has_same_content(live, version):
+        has_canary = plan.previous is not None and plan.previous.canary is not None  # of a terminated run
+        return Rollout(plan=plan, version=live, is_unchanged=not has_canary)
+    if live is None or not plan.canary_s:
+        return Rollout(plan=plan, version=version)
+    try:
+        canary = await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
+    except planning.CanaryError as error:
+        raise ReleaseError(str(error)) from error
+    return Rollout(plan=plan, version=version, canary=canary)
+
+
+def _require_own_names(catalog: Catalog, version: Version) -> None:
+    """Raises ReleaseError if a function's name is in use, because the two would share one consumer group."""
+    owners = dict.fromkeys(load_catalog().functions, "Sixfold itself")
+    others = [catalog.get_version(other.application, other.number or 0) for other in plans.list_open_releases(catalog)]
+    applications = changes.map_functions(catalog)
+    applications.update({item.name: other.application for other in others if other for item in other.declarations})
+    owners.update({name: f"the application {owner}" for name, owner in applications.items() if owner != version.application})
+    for declaration in version.declarations:
+        if declaration.name in owners:
+            raise ReleaseError(
+                f"{owners[declaration.name]} already has a function {declaration.name}; give yours another `name=`, or "
+                "release it under the name of that application"
+            )
+
+
+@step(retry=_UNTIL_DONE)
+async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
+    """Stores the version, and its application if that is new. Returns the rollout with the version's number."""
+    plan, version = rollout.plan, rollout.version
+    async with STORE.lock(ctx.process) as catalog:
+        release = _require_not_aborted(catalog, ctx)
+        _require_own_names(catalog, version)
+        application = catalog[APPLICATIONS].get(version.application) or Application(
+            name=version.application, id=version.application_id, kind="module", created_at_ms=version.created_at_ms
+        )
+        if application.id != version.application_id:
+            raise ReleaseError(f"another application {application.name} was created meanwhile; choose another name")
+        application = replace(application, source=plan.source or application.source)
+        stored = [other for other in changes.list_versions(catalog, application.name) if other.id == version.id]
+        if stored:
+            version, updates = stored[0], [APPLICATIONS.put(application.name, application)]
+        else:
+            version, updates = changes.publish_version(application, version)
+        state = release.state if rollout.is_unchanged else ReleaseState.CANARY if rollout.canary else ReleaseState.SHIFTING
+        release = replace(release, number=version.number, state=state)
+        await STORE.write(ctx.process, *updates, RELEASES.put(release.id, release))
+    canary = replace(rollout.canary, number=version.number) if rollout.canary else None
+    return replace(rollout, version=version, canary=canary)
+
+
+@step(retry=_UNTIL_DONE)
+async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
+    """Gives the canary's partitions to the new version."""
+    async with STORE.lock(ctx.process) as catalog:
+        _require_not_aborted(catalog, ctx)
+        alias = catalog[ALIASES][format_key(rollout.version.application, LIVE)]
+        if alias.canary != rollout.canary:
+            alias = changes.move_alias(catalog, alias.application, LIVE, alias.number, rollout.canary)
+            await STORE.write(ctx.process, changes.put_alias(alias))
+
+
+@step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
+async def watch_canary(argument: tuple[Rollout, int], ctx: StepContext) -> None:
+    """Returns when the canary has passed or is promoted. Raises ReleaseError if it does worse than the live version."""
+    await _unless_aborted(ctx, _race(_watch_canary(*argument, ctx), _wait_for_promotion(ctx)))
+
+
+async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
+    ends_at_ms = _get_release(await STORE.read(ctx.process), ctx).canary_ends_at_ms
+    if ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
+        latest_end_ms = clocks.now_ms(ctx.process.clock) + round(_WATCH_TIMEOUT_S * 1000)
+        name = rollout.version.application
+        await _race(_compare(name, started_at_ms, latest_end_ms, ctx), _wait_for_workers(name, ctx))
+        ends_at_ms = clocks.now_ms(ctx.process.clock) + rollout.plan.canary_s * 1000
+        await _update(ctx, canary_ends_at_ms=ends_at_ms)
+    await _compare(rollout.version.application, started_at_ms, ends_at_ms, ctx)
+
+
+async def _compare(application: str, started_at_ms: int, ends_at_ms: int, ctx: StepContext) -> None:
+    from sixfold_functions.serverless.canary.watch import watch
+
+    due_s = 0.0
+
+    async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
+        nonlocal due_s
+        if ctx.process.clock.monotonic() >= due_s:
+            due_s = ctx.process.clock.monotonic() + _PROGRESS_INTERVAL_S
+            await _update(ctx, comparisons=comparisons)
+
+    verdict = await watch(
+        ctx.process, application, started_at_ms=started_at_ms, ends_at_ms=ends_at_ms, on_progress=on_progress
+    )
+    await _update(ctx, comparisons=verdict.comparisons)
+    if verdict.reason:
+        raise ReleaseError(verdict.reason[:REASON_CHARS_MAX])
+
+
+@step(retry=_UNTIL_DONE)
+async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
+    """Gives all partitions to the version."""
+    name, number = rollout.version.application, rollout.version.number
+    async with STORE.lock(ctx.process) as catalog:
+        release = replace(_require_not_aborted(catalog, ctx), state=ReleaseState.SHIFTING)
+        alias = catalog.get_alias(name, LIVE)
+        if alias is not None and number in alias.previous_numbers:
+            alias = changes.roll_back_alias(alias, number)
+        elif alias is None or (alias.number, alias.canary) != (number, None):
+            alias = changes.move_alias(catalog, name, LIVE, number)
+        await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
+
+
+@step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WAIT_TIMEOUT_S)
+async def wait_for_new_workers(rollout: Rollout, ctx: StepContext) -> None:
+    """Raises ReleaseError if the version's workers do not become ready, or crash immediately."""
+    await _unless_aborted(ctx, _wait_for_workers(rollout.version.application, ctx, SETTLE_S))
+
+
+@step(retry=_UNTIL_DONE)
+async def restore_alias(argument: tuple[Plan, str], ctx: StepContext) -> Version | None:
+    """Restores the alias of before the release. Returns the version that has failed; None if none was published."""
+    plan, reason = argument
+    name = plan.release.application
+    async with STORE.lock(ctx.process) as catalog:
+        release = _get_release(catalog, ctx)
+        if release.number is None or release.state is ReleaseState.CHECKING:
+            return None
+        release = replace(release, state=ReleaseState.ROLLING_BACK, reason=reason[:REASON_CHARS_MAX])
+        updates = [RELEASES.put(release.id, release)]
+        alias = catalog.get_alias(name, LIVE)
+        if alias is not None and plan.previous is None:
+            updates.append(ALIASES.delete(format_key(name, LIVE)))
+        elif alias is not None and plan.previous is not None:
+            restored = replace(plan.previous, revision=alias.revision, canary=None)
+            if restored != alias:
+                updates.append(changes.put_alias(replace(restored, revision=alias.revision + 1)))
+        await STORE.write(ctx.process, *updates)
+        return catalog.get_version(name, release.number or 0)
+
+
+@step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WAIT_TIMEOUT_S)
+async def wait_for_old_workers(plan: Plan, ctx: StepContext) -> None:
+    """Waits until the failed version has no workers, so that it cannot get its dead letters again."""
+    await _race(_wait_for_workers(plan.release.application, ctx), _fail_at_stop(ctx))
+
+
+@step(retry=Retry(attempts_max=30), timeout_s=CHECKS_TIMEOUT_S)
+async def redrive(version: Version, ctx: StepContext) -> int:
+    """Returns the dead letters of a version to their functions. Returns their number."""
+    from sixfold_functions.serverless.canary.dead_letters import redrive
+
+    return await redrive(ctx.process, version)
+
+
+@step(retry=_UNTIL_DONE)
+async def finish(ending: Ending, ctx: StepContext) -> None:
+    """Stores the result, and deletes old versions and releases. Raises ReleaseError for a success that was aborted."""
+    process = ctx.process
+    async with STORE.lock(process) as catalog:
+        release = _get_release(catalog, ctx)
+        if release.finished_at_ms is None:
+            if ending.state is ReleaseState.RELEASED:
+                _require_not_aborted(catalog, ctx)
+            release = replace(
+                release,
+                state=ending.state,
+                reason=ending.reason[:REASON_CHARS_MAX],
+                redriven=ending.redriven,
+                finished_at_ms=clocks.now_ms(process.clock),
+            )
+            await STORE.write(process, RELEASES.put(release.id, release))
+        deletions = changes.delete_history(await STORE.read(process), release.application)
+        await STORE.write(process, *deletions)
+        if deletions:  # their keys are never used again, so compaction alone would keep them
+            tombstones = [Tombstone(ServerlessCatalogChanged, f"{change.kind}/{change.key}") for change in deletions]
+            await Publisher(process.require_bus(), source="/serverless", clock=process.clock).publish(*tombstones)
+
+
+STEPS = (
+    *(admit, check, publish, shift_canary, watch_canary, shift_all, wait_for_new_workers),
+    *(restore_alias, wait_for_old_workers, redrive, finish),
+)
+
+
+async def _wait_for_workers(application: str, ctx: StepContext, settle_s: float = 0.0) -> None:
+    """Waits until the host runs what the alias `live` says. Raises ReleaseError."""
+    clock = ctx.process.clock
+    catalog = await STORE.read(ctx.process)
+    alias = catalog.get_alias(application, LIVE)
+    version = catalog.get_version(application, alias.number) if alias else None
+    functions = [declaration.name for declaration in version.declarations] if version else []
+    state = readiness.Readiness(functions, alias.revision if alias else 0, clock.monotonic(), settle_s=settle_s)
+    while True:
+        statuses = (await STATUS.read(ctx.process))[FUNCTIONS].values()
+        state.update([status for status in statuses if status.application == application], clock.monotonic())
+        if state.failure:
+            raise ReleaseError(state.failure[:REASON_CHARS_MAX])
+        if state.is_ready:
+            return
+        await clock.sleep(_POLL_INTERVAL_S)
+
+
+async def _wait_for_promotion(ctx: StepContext) -> None:
+    while _get_release(await STORE.read(ctx.process, age_s_max=_POLL_INTERVAL_S), ctx).decision != "promote":
+        await ctx.process.clock.sleep(_POLL_INTERVAL_S)
+
+
+async def _unless_aborted(ctx: StepContext, work: Coroutine[Any, Any, T]) -> T:
+    """Returns the result of `work`. Cancels it if a user aborts the release, or if this process must stop."""
+
+    async def fail_at_abort() -> T:
+        while True:
+            _require_not_aborted(await STORE.read(ctx.process, age_s_max=_POLL_INTERVAL_S), ctx)
+            await ctx.process.clock.sleep(_POLL_INTERVAL_S)
+
+    return await _race(work, fail_at_abort(), _fail_at_stop(ctx))
+
+
+async def _fail_at_stop(ctx: StepContext) -> Any:
+    await ctx.process.stopping.wait()  # the worker would otherwise wait for a step that takes hours
+    raise errors.TemporaryError("the process stops; the next one repeats this step")
+
+
+async def _race(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Returns the result or raises the error of the coroutine that ends first, and cancels the others."""
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _update(ctx: StepContext, **fields: object) -> None:
+    """Stores progress in the release."""
+    async with STORE.lock(ctx.process) as catalog:
+        change = RELEASES.put(ctx.run_id, replace(_get_release(catalog, ctx), **fields))
+        if not catalog.is_applied(change):
+            await STORE.write(ctx.process, change)
+
+
+def _get_release(catalog: Catalog, ctx: StepContext) -> Release:
+    if ctx.run_id not in catalog[RELEASES]:
+        raise errors.PermanentError(f"the release {ctx.run_id} was deleted with its application")
+    return catalog[RELEASES][ctx.run_id]
+
+
+def _require_not_aborted(catalog: Catalog, ctx: StepContext) -> Release:
+    release = _get_release(catalog, ctx)
+    if release.decision == "abort":
+        raise ReleaseError(release.reason)
+    return release
+
+
+def _get_previous_version(catalog: Catalog, plan: Plan) -> Version | None:
+    return catalog.get_version(plan.release.application, plan.previous.number) if plan.previous else None

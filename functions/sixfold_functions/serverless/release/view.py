@@ -1,0 +1,157 @@
+"""Shows applications and the progress of releases in a terminal."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Iterator, Sequence
+
+from sixfold.cli import output
+from sixfold.cli.command import Markup, View, styled, table
+from sixfold_functions.serverless.client import Description, summarize
+from sixfold_functions.serverless.model import (
+    LATEST,
+    LIVE,
+    CheckResult,
+    Comparison,
+    FunctionStatus,
+    Observation,
+    Release,
+    ReleaseState,
+    Version,
+)
+
+RELEASES_SHOWN = 5
+_COMPARISON_INTERVAL_S = 5.0
+
+
+class Progress:
+    """Turns the states of one release into lines that say what is new."""
+
+    def __init__(self) -> None:
+        self._checks: set[str] = set()
+        self._summary = ""
+        self._comparisons: tuple[Comparison, ...] = ()
+        self._comparison_due_s = 0.0
+
+    def list_news(self, release: Release, now_s: float) -> Iterator[Markup]:
+        """Yields the lines for this state. The result of the release is not among them."""
+        for result in release.checks:
+            if result.name not in self._checks:
+                self._checks.add(result.name)
+                yield from _format_check(result)
+        is_due = now_s >= self._comparison_due_s or release.state is not ReleaseState.CANARY
+        if is_due and release.comparisons != self._comparisons:
+            self._comparisons, self._comparison_due_s = release.comparisons, now_s + _COMPARISON_INTERVAL_S
+            yield from (styled("  {}", _format_comparison(comparison)) for comparison in release.comparisons)
+        if release.finished_at_ms is None and summarize(release) != self._summary:
+            self._summary = summarize(release)
+            yield styled("{}", self._summary)
+
+
+def _format_check(result: CheckResult) -> Iterator[Markup]:
+    mark = Markup("[red]failed[/red]" if result.problems else "[green]ok[/green]    ")
+    yield styled("  {} {}{}", mark, result.name, f": {result.detail}" if result.detail else "")
+    for problem in result.problems:
+        yield styled("         {}", problem.replace("\n", "\n         "))
+
+
+def _format_comparison(comparison: Comparison) -> str:
+    canary, stable = _format_observation(comparison.canary), _format_observation(comparison.stable)
+    return f"{comparison.function}: canary {canary} | live {stable}"
+
+
+def _format_observation(observation: Observation) -> str:
+    crashes = f", {observation.crashes} crashes" if observation.crashes else ""
+    return (
+        f"{observation.records:,} events, {observation.failures:,} failures, {observation.dead_letters:,} dead letters, "
+        f"{observation.delay_s:.1f} s delay{crashes}"
+    )
+
+
+def format_result(release: Release) -> Markup:
+    """Returns the last line of a command that has started or followed a release."""
+    if release.finished_at_ms is None:
+        return styled("{}; `sixfold versions {}` shows its progress", summarize(release), release.application)
+    text = summarize(release)
+    if failed := [result.name for result in release.checks if result.problems]:  # the progress has their problems
+        advice = "; --force skips the checks" if release.is_rollback else ""
+        text = f"rejected by the check `{failed[0]}`; nothing has changed{advice}"
+    return styled("[red]{}[/red]" if release.has_failed else "[green]{}[/green]", text)
+
+
+def format_applications(descriptions: Sequence[Description]) -> View:
+    """Returns a table with a row for each application."""
+    if not descriptions:
+        return "No application is released. Release one with `sixfold release app.py`."
+    return table(
+        descriptions,
+        {
+            "Application": lambda description: description.application.name,
+            "Live": _format_live,
+            "Functions": lambda description: [status.function for status in description.functions],
+            "Workers": lambda description: sum(len(status.workers) for status in description.functions),
+            "Last release": lambda description: description.releases[0].state if description.releases else None,
+        },
+    )
+
+
+def _format_live(description: Description) -> str:
+    if description.application.kind == "lambda":
+        return "Lambda's API"
+    alias = next((alias for alias in description.aliases if alias.name == LIVE), None)
+    if alias is None:
+        return "none"
+    return f"{alias.number}, canary {alias.canary.number}" if alias.canary else str(alias.number)
+
+
+def format_application(description: Description) -> list[View]:
+    """Returns tables of an application's versions, functions and last releases."""
+    versions = table(
+        description.versions,
+        {
+            "Version": lambda version: "$LATEST" if version.number == LATEST else version.number,
+            "Alias": lambda version: _list_aliases(description, version),
+            "Created": lambda version: _format_time(version.created_at_ms),
+            "By": lambda version: _shorten_arn(version.created_by),
+            "Code": lambda version: version.code.digest[:12],
+            "Memory": lambda version: f"{version.configuration.memory_mb} MB",
+            "Role": lambda version: version.configuration.role_arn.rpartition("/")[2],
+            "Variables": lambda version: version.configuration.variable_names,
+        },
+    )
+    views: list[View] = [output.fit(versions, "By", "Code", "Variables")]
+    if description.functions:
+        columns = {"Function": "function", "Workers": _format_workers, "Problem": _format_problem}
+        views.append(output.fit(table(description.functions, columns)))
+    for release in description.releases[:RELEASES_SHOWN]:
+        views.append(f"{_format_time(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
+        if release.finished_at_ms is None:
+            views += [f"  {_format_comparison(comparison)}" for comparison in release.comparisons]
+    return views
+
+
+def _list_aliases(description: Description, version: Version) -> list[str]:
+    names = [alias.name for alias in description.aliases if alias.number == version.number]
+    for canary in (alias.canary for alias in description.aliases):
+        if canary is not None and canary.number == version.number:
+            share = f"partitions {' '.join(map(str, canary.partitions))}" if canary.partitions else f"{canary.weight:.0%}"
+            names.append(f"canary ({share})")
+    return names
+
+
+def _format_workers(status: FunctionStatus) -> list[str]:
+    counts = collections.Counter((worker.number, worker.state) for worker in status.workers)
+    parts = [f"{count} {state} (version {number})" for (number, state), count in sorted(counts.items())]
+    return parts or ["sleeping" if status.sleep else "none"]
+
+
+def _format_problem(status: FunctionStatus) -> str:
+    return status.problem or next((worker.reason for worker in status.workers if worker.state == "waiting"), "")
+
+
+def _format_time(time_ms: int) -> str:
+    return output.format_time(time_ms)[:19] + "Z"
+
+
+def _shorten_arn(principal: str) -> str:
+    return principal.rpartition(":")[2]

@@ -1,0 +1,64 @@
+"""The workflow of a release or a rollback: check, publish, run a canary, and then shift or undo."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from sixfold import Run, StepError, workflow
+from sixfold_events.types.serverless import ReleaseRequested
+from sixfold_functions.serverless.model import ReleaseState
+from sixfold_functions.serverless.release import steps
+from sixfold_functions.serverless.release.plan import WORKFLOW, Plan
+from sixfold_functions.serverless.release.steps import Ending, ReleaseError
+
+
+@workflow(name=WORKFLOW, steps=steps.STEPS, raises=[ReleaseError])
+async def release(request: ReleaseRequested, run: Run) -> None:
+    """Checks a version, lets it take over, and returns to the version before if it does worse."""
+    plan = msgspec.json.decode(request.plan, type=Plan)
+    try:
+        await run.step(steps.admit, plan)
+        await run.step(steps.finish, await _roll_out(plan, run))
+    except (ReleaseError, StepError, asyncio.CancelledError) as error:
+        await run.step(steps.finish, await _undo(plan, run, _format_reason(error)))
+
+
+async def _roll_out(plan: Plan, run: Run) -> Ending:
+    rollout = await run.step(steps.check, plan)
+    if plan.checks == "only":
+        return Ending(ReleaseState.CHECKED)
+    rollout = await run.step(steps.publish, rollout)
+    if rollout.is_unchanged:
+        return Ending(ReleaseState.UNCHANGED)
+    if rollout.canary is not None:
+        started_at_ms = round(run.now().timestamp() * 1000)
+        await run.step(steps.shift_canary, rollout)
+        await run.step(steps.watch_canary, (rollout, started_at_ms))
+    await run.step(steps.shift_all, rollout)
+    await run.step(steps.wait_for_new_workers, rollout)
+    return Ending(ReleaseState.RELEASED)
+
+
+async def _undo(plan: Plan, run: Run, reason: str) -> Ending:
+    failed = await run.step(steps.restore_alias, (plan, reason))
+    if failed is None:
+        return Ending(ReleaseState.REJECTED, reason)
+    redriven = 0
+    try:
+        await run.step(steps.wait_for_old_workers, plan)
+    except (ReleaseError, StepError) as error:
+        reason = f"{reason}. After the rollback, {_format_reason(error)}"
+    try:
+        if not plan.release.is_rollback:  # an earlier version has dead letters from its own time
+            redriven = await run.step(steps.redrive, failed)
+    except StepError as error:
+        reason = f"{reason}. Its dead letters were not redriven ({error.error_message}); see `sixfold dlq list`"
+    return Ending(ReleaseState.ROLLED_BACK, reason, redriven)
+
+
+def _format_reason(error: BaseException) -> str:
+    if isinstance(error, asyncio.CancelledError):
+        return "its run was cancelled"
+    return str(error)
