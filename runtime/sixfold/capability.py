@@ -101,7 +101,7 @@ class Capability:
     commands: str | None = None
     """`module:attribute` of a typer.Typer, mounted as `sixfold <name> …`."""
     command_groups: Mapping[str, tuple[str, str]] = field(default_factory=dict)
-    """Further command groups by name: (`module:attribute` of a typer.Typer, summary)."""
+    """Further commands by name: (`module:attribute` of a typer.Typer or of a single command, summary)."""
     panels: tuple[str, ...] = ()
     """`module:attribute` of each `sixfold.dashboard.panel.Panel`."""
     field_keys: str | None = None

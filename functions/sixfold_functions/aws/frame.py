@@ -101,7 +101,7 @@ async def call(process: Process, api: Api[D, R], operation: str, /, **parameters
     await context.recorder.create_topic()
     try:
         aws_parameters = _parse_parameters(model, parameters)
-        local_call = _build_local_call(api.name, operation, {**aws_parameters, **local_parameters})
+        local_call = build_local_call(api.name, operation, {**aws_parameters, **local_parameters})
         if api.validate is None:  # over HTTP, the gateway does this
             validation.check(model.input_shape, aws_parameters)
         return await _handle(api, context, local_call)
@@ -120,7 +120,7 @@ async def call_local(
     context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), None)
     await context.recorder.create_topic()
     audited = {_to_camel_case(name): value for name, value in parameters.items() if name not in operation.secrets}
-    local_call = _build_local_call(api.name, operation.name, msgspec.to_builtins(audited))
+    local_call = build_local_call(api.name, operation.name, msgspec.to_builtins(audited))
     model = OperationModel({"name": operation.name}, service.load_model(api.name))  # it has no errors of its own
     try:
         async with _open_request(api, context, local_call, operation.access) as request:
@@ -135,7 +135,8 @@ def _to_camel_case(name: str) -> str:
     return first + "".join(word.title() for word in others)
 
 
-def _build_local_call(service_name: str, operation: str, parameters: Mapping[str, Any]) -> Call:
+def build_local_call(service_name: str, operation: str, parameters: Mapping[str, Any]) -> Call:
+    """Returns a call that a command makes as the operator."""
     return Call(
         request_id=str(uuid.uuid4()),
         service=service_name,

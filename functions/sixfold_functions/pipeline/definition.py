@@ -279,6 +279,8 @@ class _StageReader:
         ]
 
     def _read_deploy(self, value: Value) -> list[Action]:
+        if "function" in value.entries():
+            return self._read_release(value)
         keys = {
             "application": "ApplicationName",
             "group": "DeploymentGroupName",
@@ -294,10 +296,42 @@ class _StageReader:
         if "appspec" in fields:
             configuration["AppSpecPath"] = _parse_path(fields["appspec"])
         _parse_flag(fields, "ignore_application_stop_failures")
+        inputs = self._read_deployed_input(fields)
+        return [self._create_action(fields, "CodeDeploy", configuration=configuration, input_artifacts=inputs)]
+
+    def _read_release(self, value: Value) -> list[Action]:
+        texts = {
+            "application": ("ApplicationName", re.compile(r"[A-Za-z0-9_-]{1,64}"), "1 to 64 letters, digits, - or _"),
+            "canary": ("Canary", re.compile(r"[1-9][0-9]{0,5}[smh]"), "a duration such as 30s or 10m"),
+            "role": ("Role", re.compile(r"[\w+=,.@:/-]*", re.ASCII), "the name or ARN of a role"),
+        }
+        numbers = {"canary_partitions": ("CanaryPartitions", 1, 10_000), "memory_mb": ("MemorySize", 128, 10_240)}
+        fields = value.fields((*_COMMON, "function", "inputs", "env", *texts, *numbers), ("name", "function"))
+        configuration = {"EntryPoint": _parse_path(fields["function"])}
+        if not configuration["EntryPoint"].endswith(".py"):
+            raise fields["function"].error("expected the Python file with the functions, such as app.py")
+        for key, (member, pattern, expected) in texts.items():
+            if key in fields:
+                text = configuration[member] = self._read_template(fields[key])
+                if not REFERENCE.search(text) and not pattern.fullmatch(text):
+                    raise fields[key].error(f"expected {expected}, found {text[:100]!r}")
+        for key, (member, minimum, maximum) in numbers.items():
+            if key in fields:
+                configuration[member] = str(fields[key].number(minimum, maximum))
+        if "env" in fields:
+            variables = self._read_settings(fields["env"], ENVIRONMENT_NAME)
+            configuration["EnvironmentVariables"] = msgspec.json.encode(variables).decode()
+        settings: dict[str, Any] = {
+            "configuration": configuration,
+            "input_artifacts": self._read_deployed_input(fields),
+        }
+        return [self._create_action(fields, model.RELEASE_PROVIDER, owner="ThirdParty", **settings)]
+
+    def _read_deployed_input(self, fields: Fields) -> list[Files]:
         inputs = self._read_inputs(fields, self._artifacts[-1])
         if len(inputs) > 1:
             raise fields["inputs"].error(f"a deployment takes one artifact, found {len(inputs)}")
-        return [self._create_action(fields, "CodeDeploy", configuration=configuration, input_artifacts=inputs)]
+        return inputs
 
     def _read_approval(self, value: Value) -> list[Action]:
         fields = value.fields((*_COMMON, "message", "timeout_minutes"), ("name",))

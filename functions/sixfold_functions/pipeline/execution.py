@@ -408,7 +408,7 @@ class PipelineStateMachine:
             run.external_id = execution.origin.commit
             self.end(execution, run, SUCCEEDED, work.get_subject(execution.origin))
             return run
-        if action.provider == model.DEPLOY_PROVIDER:
+        if action.provider in model.DEPLOY_PROVIDERS:
             if conflict := self._explain_overtaking(execution, run):
                 self.end(execution, run, FAILED, f"{conflict}; push a new commit to deploy again")
                 return run
@@ -440,7 +440,7 @@ class PipelineStateMachine:
     def interrupt(self, execution: Execution, run: Run, status: str, reason: str) -> None:
         """Ends `run`, a pipeline action or rule that may still be working, and sets its status to `status`.
 
-        If `run` is a deployment, it is asked to stop. A build needs no such request: it stops when it sees the status.
+        If `run` is a deployment, it is asked to stop. A build or a release stops when it sees the status.
         """
         self.end(execution, run, status, reason)
         if execution.get_action(run).provider == model.DEPLOY_PROVIDER:

@@ -7,7 +7,6 @@ import datetime
 import msgspec
 
 from sixfold import Context, Retry, errors, function
-from sixfold_events import Event
 from sixfold_events.types.deploy import (
     DeployCatalogChanged,
     DeploymentFinished,
@@ -31,6 +30,7 @@ from sixfold_events.types.pipeline import (
     PullRequestBuildRequested,
     RemoteChanged,
 )
+from sixfold_events.types.serverless import ReleaseRequested, ServerlessCatalogChanged
 from sixfold_events.unique_ids import PipelineId, to_pipeline_id, to_repository_id
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import cancellation, checks, client, model, names, permission, requests, tasks, triggers
@@ -128,16 +128,19 @@ async def _follow_repository(machine: PipelineStateMachine, request: requests.Re
 @function(
     name="pipeline.task",
     on=ActionRequested,
-    emits=[ActionReported, ActionRequested, DeploymentRequested, IamCallRecorded],
-    reads=[RoleDefined, GitCatalogChanged, DeployCatalogChanged, PipelineCatalogChanged, PipelineStatusChanged],
+    emits=[ActionReported, ActionRequested, DeploymentRequested, ReleaseRequested, IamCallRecorded],
+    reads=[
+        *(RoleDefined, GitCatalogChanged, DeployCatalogChanged, ServerlessCatalogChanged),
+        *(PipelineCatalogChanged, PipelineStatusChanged),
+    ],
     concurrency=8,
     timeout_s=tasks.TIMEOUT_S + 60,
     retry=TASK_RETRY,
 )
 async def task(request: ActionRequested, ctx: Context) -> None:
-    """Carries out a source action, a deployment or a rule."""
+    """Carries out a source action, a deployment, a release or a rule."""
     work = names.with_current_names(ctx.process, msgspec.json.decode(request.work, type=Work))
-    outcome: Event | datetime.datetime | None
+    outcome: tasks.Outcome
     try:
         outcome = await tasks.run(ctx.process, work)
     except Exception as error:
@@ -147,6 +150,9 @@ async def task(request: ActionRequested, ctx: Context) -> None:
         outcome = tasks.build_report(work, FAILED, f"internal error: {str(error) or type(error).__name__}")
     if isinstance(outcome, datetime.datetime):
         ctx.schedule(outcome, request)
+    elif isinstance(outcome, tasks.Poll):
+        ctx.schedule(outcome.at, request)
+        ctx.emit(*filter(None, [outcome.report]))
     elif outcome is not None:
         ctx.emit(outcome)
 

@@ -44,7 +44,7 @@ def _may_deploy(execution: Execution, group: str) -> bool:
     A group whose name is not known yet counts for a branch, because a pull request must not overtake it.
     """
     stages = [execution.stage] if execution.rollback_to else execution.declaration.stages[execution.position :]
-    actions = (action for stage in stages for action in stage.actions if action.provider == model.DEPLOY_PROVIDER)
+    actions = (action for stage in stages for action in stage.actions if action.provider in model.DEPLOY_PROVIDERS)
     groups = {work.resolve_deployment_group(execution, action) for action in actions}
     return group in groups or (None in groups and not execution.pull_request)
 

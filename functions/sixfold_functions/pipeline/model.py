@@ -20,7 +20,8 @@ ACTION, BEFORE_ENTRY, ON_SUCCESS, ON_FAILURE = "ACTION", "BEFORE_ENTRY", "ON_SUC
 """Kinds of runs: an action, or a rule of one of a stage's three conditions."""
 GIT_PROVIDERS = ("CodeCommit", "CodeStarSourceConnection", "GitHub")
 BUILD_PROVIDERS = ("CodeBuild", "Commands")
-DEPLOY_PROVIDER = "CodeDeploy"
+DEPLOY_PROVIDER, RELEASE_PROVIDER = "CodeDeploy", "SixfoldRelease"
+DEPLOY_PROVIDERS = (DEPLOY_PROVIDER, RELEASE_PROVIDER)
 LAMBDA_PROVIDERS = ("Lambda", "LambdaInvoke")
 VALUE_PREFIX = "SIXFOLD_VALUE_"
 """Prefix of the environment variables that take the place of `#{…}` in the commands of a build."""
@@ -40,7 +41,9 @@ def derive_id(*parts: object) -> str:
 
 
 def format_deployment_group(configuration: dict[str, str]) -> str:
-    """Returns `<application>/<group>` for the configuration of a deployment."""
+    """Returns `<application>/<group>` for the configuration of a deployment, or the application of a release."""
+    if "EntryPoint" in configuration:
+        return configuration.get("ApplicationName") or configuration["EntryPoint"]
     return f"{configuration.get('ApplicationName', '')}/{configuration.get('DeploymentGroupName', '')}"
 
 

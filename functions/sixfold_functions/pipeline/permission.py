@@ -69,42 +69,50 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
     raise DeniedError(f"there is no role {name} that trusts the pipeline {pipeline}{ref_clause}; {advice}")
 
 
-async def require(
-    process: Process, work: Work, action: str, resource: str, context: Mapping[str, tuple[str, ...]] | None = None
-) -> None:
-    """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on `resource`."""
+async def open_call(process: Process, work: Work, action: str, resource: str) -> iam.ApiCall:
+    """Returns a call with the permissions of the pipeline action `work`, which needs the IAM `action` on `resource`.
+
+    The caller must authorize the call. Raises DeniedError if `work` has no permissions at all.
+    """
     session = await assume_role(process, work)
-    if session is None and work.by_operator:
-        return
-    if session is None:
+    if session is None and not work.by_operator:
         caller = "a pull request" if work.origin and work.origin.pull_request else work.actor or "the pusher"
         raise DeniedError(
             f"{caller} is not an operator, and pipeline.yaml has no `role`. Create a role that allows {action} on "
             f"{resource} with `sixfold role create NAME --for-pipeline {work.pipeline} --policy FILE`, and add "
             "`role: NAME` to pipeline.yaml"
         )
-    tags: Mapping[str, str] = {}
-    if resource.startswith(catalog.to_arn("")):
-        tags = (await catalog.read(process)).get_tags(resource.removeprefix(catalog.to_arn("")))
+    operator = Principal("operator", work.actor.removeprefix("operator:"))
     service, _, operation = action.partition(":")
     call = Call(
         request_id=str(uuid.uuid4()),
         service=service,
         operation=operation,
         parameters={"pipelineName": work.pipeline},
-        principal=Principal(session.kind, session.role, session),
+        principal=operator if session is None else Principal(session.kind, session.role, session),
         source_ip="",  # a pipeline has no connection
         user_agent="pipeline",
         region="",
         is_tls=False,
     )
+    return iam.ApiCall(process, call, iam.CallRecorder(process, "/pipeline"))
+
+
+async def require(
+    process: Process, work: Work, action: str, resource: str, context: Mapping[str, tuple[str, ...]] | None = None
+) -> None:
+    """Raises DeniedError unless the pipeline action `work` may perform the IAM action `action` on `resource`."""
+    if not work.role_arn and work.by_operator:
+        return
+    call = await open_call(process, work, action, resource)
+    tags: Mapping[str, str] = {}
+    if resource.startswith(catalog.to_arn("")):
+        tags = (await catalog.read(process)).get_tags(resource.removeprefix(catalog.to_arn("")))
     try:
-        await iam.ApiCall(process, call, iam.CallRecorder(process, "/pipeline")).authorize(
-            resource, tags=tags, context=context
-        )
+        await call.authorize(resource, tags=tags, context=context)
     except AwsError as error:
         raise DeniedError(
-            f"the policies of role {session.role} do not allow {action} on {resource}; an operator can change them"
+            f"the policies of role {call.session.role} do not allow {action} on {resource}; an operator can change them"
         ) from error
 
 

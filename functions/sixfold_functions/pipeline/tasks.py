@@ -1,6 +1,6 @@
 """Runs the pipeline actions and rules that are neither builds nor jobs.
 
-The actions fetch sources or start deployments. The rules check a variable, a deployment window or an alarm.
+The actions fetch sources, or start deployments and releases. The rules check a variable, a deployment window or an alarm.
 
 Source of the configuration keys: AWS CodePipeline User Guide, "Action structure reference", "Rule structure reference".
 """
@@ -12,7 +12,7 @@ import datetime
 import re
 import zoneinfo
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import cronsim
 import msgspec
@@ -29,17 +29,27 @@ from sixfold_functions.deploy import client as deploy
 from sixfold_functions.git import client as git
 from sixfold_functions.pipeline import catalog, client, model, permission, triggers
 from sixfold_functions.pipeline.build import artifacts
+from sixfold_functions.pipeline.execution import SUMMARY_CHARS_MAX
 from sixfold_functions.pipeline.model import FAILED, SUCCEEDED, Work
 from sixfold_functions.pipeline.work import build_source_outputs, get_subject
 
-Outcome = Event | datetime.datetime | None
-"""An event to publish, the time at which to run again, or nothing."""
+
+class Poll(NamedTuple):
+    """A task that runs again at `at`, with its progress if that has changed."""
+
+    at: datetime.datetime
+    report: ActionReported | None
+
+
+Outcome = Event | datetime.datetime | Poll | None
+"""An event to publish, the time at which to run again, both, or nothing."""
 
 CREATOR = "pipeline:"
 """Prefix of the `creator` of a deployment that a pipeline requests. `<pipeline>/<execution>` follows."""
 TIMEOUT_S = 1800.0
 """Time limit of one call. Packing a large commit for a deployment takes longest."""
 ALARM_POLL_INTERVAL_S = 10.0
+RELEASE_POLL_INTERVAL_S = 1.0
 _MATCH_TIMEOUT_S = 1.0
 _COUNT = re.compile(r"\{\d{0,2}(,\d{0,2})?")
 _YEARS_AHEAD = 2
@@ -162,6 +172,44 @@ async def _deploy(process: Process, work: Work) -> Outcome:
     )
 
 
+async def _release(process: Process, work: Work) -> Outcome:
+    """Starts a release unless an earlier call has, and reports its state. Aborts it if the action has ended."""
+    from sixfold_functions.pipeline import releases  # most pipelines release no functions
+    from sixfold_functions.serverless import client as serverless
+
+    serverless.require_system(process.data_dir)
+    release = await serverless.read_release(process, work.run)
+    execution = (await client.read_history(process)).find_execution(work.pipeline_id, work.execution)
+    action_run = execution.run(work.run) if execution else None
+    if await _has_ended(process, work):
+        if release is not None:
+            reason = (
+                f"the pipeline {work.pipeline} has stopped: {action_run.summary if action_run else 'it was deleted'}"
+            )
+            await serverless.abort(process, release.id, reason)
+        return None
+    if release is None and action_run is not None and action_run.external_id:
+        return build_report(work, FAILED, "its application was deleted", error_code="JobFailed")
+    try:
+        release = release or await releases.start(process, work)
+        summary = serverless.summarize(release)
+    except serverless.ConflictError as conflict:
+        summary = f"waits, because {conflict}"
+    external_id = work.run if release else ""
+    if release is not None and release.has_failed:
+        problems = "\n".join(f"{check.name}: {problem}" for check in release.checks for problem in check.problems)
+        return build_report(work, FAILED, summary, error_code="JobFailed", external_id=external_id, log_tail=problems)
+    if release is not None and release.finished_at_ms is not None:
+        variables = {"Application": release.application, "Version": str(release.number)}
+        return build_report(work, SUCCEEDED, summary, external_id=external_id, variables=variables)
+    is_news = action_run is None or action_run.summary != summary[:SUMMARY_CHARS_MAX]
+    delay_s = RELEASE_POLL_INTERVAL_S if release else ALARM_POLL_INTERVAL_S
+    return Poll(
+        datetime.datetime.fromtimestamp(process.clock.now() + delay_s, datetime.UTC),
+        build_report(work, model.IN_PROGRESS, summary, external_id=external_id) if is_news else None,
+    )
+
+
 async def _check_variable(process: Process, work: Work) -> Outcome:
     del process
     actual, operator, expected = (_require_setting(work, key) for key in ("Variable", "Operator", "Value"))
@@ -249,7 +297,8 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
 
 _TASKS: Mapping[str, Callable[[Process, Work], Awaitable[Outcome]]] = {
     **dict.fromkeys(model.GIT_PROVIDERS, _fetch_source),
-    "CodeDeploy": _deploy,
+    model.DEPLOY_PROVIDER: _deploy,
+    model.RELEASE_PROVIDER: _release,
     "VariableCheck": _check_variable,
     "DeploymentWindow": _check_deployment_window,
     "CloudWatchAlarm": _check_alarm,

@@ -23,7 +23,7 @@ _HOUR_S = 3600
 _DAY_S = 24 * _HOUR_S
 _LIMITS_S: Mapping[str, int] = {
     "Manual": 7 * _DAY_S,
-    "CodeDeploy": 5 * _DAY_S,
+    **dict.fromkeys(model.DEPLOY_PROVIDERS, 5 * _DAY_S),
     "DeploymentWindow": 30 * _DAY_S,
     # A build's own limit is at most 36 hours, but it may wait for other builds.
     **dict.fromkeys((*model.BUILD_PROVIDERS, "CloudWatchAlarm"), 2 * _DAY_S),
@@ -81,7 +81,7 @@ def build_work(execution: Execution, run: Run) -> Work:
 
 def resolve_deployment_group(execution: Execution, action: Action) -> str | None:
     """Returns `<application>/<group>` of an action; None if it is no deployment, or a variable has no value yet."""
-    if action.provider != model.DEPLOY_PROVIDER:
+    if action.provider not in model.DEPLOY_PROVIDERS:
         return None
     try:
         resolved = _Resolver(execution, list_succeeded_runs(execution)).resolve(action)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from sixfold.capability import Capability, Store
 
+_CLI = "sixfold_functions.serverless.release.cli"
+
 capability = Capability(
     name="serverless",
     summary="Released functions, which the system runs, scales and rolls back",
@@ -17,6 +19,14 @@ capability = Capability(
         Store("topic", "serverless.status", "one record for each released function"),
     ),
     garbage="sixfold_functions.serverless.build.retention:find_garbage",
+    routes="sixfold_functions.serverless.release.routes:routes",
+    commands=f"{_CLI}:app",
+    command_groups={
+        "release": (f"{_CLI}:release", "Check your functions, and let the system run them as a new version."),
+        "rollback": (f"{_CLI}:rollback", "Return an application to the version before."),
+        "promote": (f"{_CLI}:promote", "End a canary early, and give all partitions to its version."),
+        "versions": (f"{_CLI}:versions", "Show released applications, with their versions and workers."),
+    },
     handlers="sixfold_functions.serverless.handlers",
     events=("sixfold_events.types.serverless",),
     panels=("sixfold_functions.serverless.panels:panel",),

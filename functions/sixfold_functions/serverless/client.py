@@ -9,13 +9,14 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.gateway.aws import account
+from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -23,7 +24,11 @@ from sixfold.waits import Wait
 from sixfold_events.types.serverless import ReleaseRequested
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.build.archive import pack
+from sixfold_functions.serverless.build.objects import store_code
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.isolation.role import format_function_arn as format_arn
+from sixfold_functions.serverless.isolation.role import resolve_role
 from sixfold_functions.serverless.model import (
     LATEST,
     LIVE,
@@ -44,16 +49,21 @@ __all__ = [
     "Description",
     "Options",
     "Release",
+    "ReleaseState",
     "abort",
+    "check_release",
     "delete_application",
     "derive_name",
     "describe",
+    "describe_release",
     "follow",
     "format_arn",
     "list_applications",
+    "pack",
     "parse_duration_s",
     "promote",
     "read_release",
+    "require_system",
     "start_release",
     "start_rollback",
     "summarize",
@@ -74,9 +84,13 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     functions: list[FunctionStatus]
 
 
-def format_arn(name: str) -> str:
-    """Returns the ARN by which policies refer to an application."""
-    return f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
+def require_system(data_dir: Path) -> None:
+    """Raises UsageError unless a system that carries out releases runs in `data_dir`."""
+    system = system_file.read_if_running(data_dir)
+    if system is None:
+        raise errors.UsageError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir")
+    if not any(function.name == plans.WORKFLOW for function in system.functions):
+        raise errors.UsageError("this system runs no released functions; add serverless to `sixfold up --only`")
 
 
 async def start_release(
@@ -95,30 +109,21 @@ async def start_release(
     A repeated call with the same `release_id` starts nothing. A new application needs lambda:CreateFunction. Another one
     needs lambda:UpdateFunctionCode, and lambda:UpdateFunctionConfiguration for settings. A role needs iam:PassRole.
     """
-    from sixfold_functions.serverless.build.objects import store_code  # most processes never release
-
-    plans.check_name(name)
-    options.validate()
     process = call.process
+    if release := await read_release(process, release_id):
+        return release
+    application = await check_release(call, name, options)
     catalog = await STORE.read(process)
-    if release_id in catalog[RELEASES]:
-        return catalog[RELEASES][release_id]
-    application, previous = catalog[APPLICATIONS].get(name), catalog.get_alias(name, LIVE)
+    previous = catalog.get_alias(name, LIVE) if application else None
     live = catalog.get_version(name, previous.number) if previous else None
-    await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
-    if application and options.has_settings:
-        await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
     async with _audit_rejection(call, name):
-        if application is not None:
-            _require_module(application)
         if application and live and is_default_name and application.source != source:
             raise errors.UsageError(
                 f"the application {name} was released from {application.source or 'another place'}, not from {source}. "
                 f"To replace it, name it (`--name {name}`, or `application: {name}` in a pipeline); or choose another name"
             )
-        await _require_idle(process, name)
         application_id = application.id if application else uuid.uuid4().hex
-        configuration = await _configure(call, application_id, live, options)
+        configuration = await _configure(call, name, application_id, live, options)
         release = _create_release(call, name, previous, release_id)
         candidate = Version(
             id=uuid.uuid4().hex,
@@ -142,16 +147,34 @@ async def start_release(
         return await _start(call, plan)
 
 
-async def _configure(call: iam.ApiCall, application_id: str, live: Version | None, options: Options) -> Configuration:
+async def check_release(call: iam.ApiCall, name: str, options: Options) -> Application | None:
+    """Raises the errors of `start_release` that need no archive. Returns the application, unless it is new."""
+    plans.check_name(name)
+    options.validate()
+    catalog = await STORE.read(call.process)
+    application = catalog[APPLICATIONS].get(name)
+    await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
+    if application and options.has_settings:
+        await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
+    async with _audit_rejection(call, name):
+        if application is not None:
+            _require_module(application)
+        await _close_abandoned_release(call.process, name)
+        plans.require_no_open_release(await STORE.read(call.process), name)
+    return application
+
+
+async def _configure(
+    call: iam.ApiCall, name: str, application_id: str, live: Version | None, options: Options
+) -> Configuration:
     """Returns the live version's configuration with the changes in `options`."""
-    from sixfold_functions.serverless.isolation.role import resolve_role
-    from sixfold_functions.serverless.isolation.variables import decrypt_variables, encrypt_variables
+    from sixfold_functions.serverless.isolation.variables import decrypt_variables, encrypt_variables  # slow
 
     configuration = live.configuration if live else Configuration()
     if options.memory_mb is not None:
         configuration = replace(configuration, memory_mb=options.memory_mb)
     if options.role is not None:
-        role_arn, role_id = await resolve_role(call.process, call, options.role) if options.role else ("", "")
+        role_arn, role_id = await resolve_role(call, options.role, name) if options.role else ("", "")
         configuration = replace(configuration, role_arn=role_arn, role_id=role_id)
     if not options.variables and not options.unset_variables:
         return configuration
@@ -160,7 +183,7 @@ async def _configure(call: iam.ApiCall, application_id: str, live: Version | Non
     variables.update(options.variables)
     if variables == current:  # each encryption gives other bytes, which would count as a change
         return configuration
-    encrypted = await encrypt_variables(call.process, application_id, variables) if variables else b""
+    encrypted = await encrypt_variables(call.process, application_id, variables, application=name)
     return replace(configuration, variable_names=tuple(sorted(variables)), encrypted_variables=encrypted)
 
 
@@ -274,6 +297,16 @@ async def _describe(process: Process, catalog: Catalog, application: Application
     )
 
 
+async def describe_release(call: iam.ApiCall, name: str, release_id: str) -> Release:
+    """Returns a release of the application `name`, which a rejected one has not created. Needs lambda:GetFunction."""
+    catalog = await STORE.read(call.process)
+    await _authorize(call, catalog, name, "GetFunction")
+    release = catalog[RELEASES].get(release_id)
+    if release is None or release.application != name:
+        raise errors.UnknownNameError(f"{name[:100]} has no release {release_id[:100]}")
+    return release
+
+
 async def read_release(process: Process, release_id: str) -> Release | None:
     """Returns the current state of a release; None if it is unknown. The caller checks the permission."""
     return (await STORE.read(process))[RELEASES].get(release_id)
@@ -333,11 +366,6 @@ def _create_release(call: iam.ApiCall, name: str, previous: Alias | None, releas
 
 def _format_caller(call: iam.ApiCall) -> str:
     return call.session.name if call.session.kind == iam.ROOT else iam.format_session_arn(call.session)
-
-
-async def _require_idle(process: Process, name: str) -> None:
-    await _close_abandoned_release(process, name)
-    plans.require_no_open_release(await STORE.read(process), name)
 
 
 async def _close_abandoned_release(process: Process, name: str) -> None:

@@ -46,6 +46,12 @@ _BUILT_IN_TABLE = (
         (0, 0),
         "ApplicationName! DeploymentGroupName! AppSpecPath DeploymentConfigName IgnoreApplicationStopFailures",
     ),
+    (
+        "ThirdParty/Deploy/SixfoldRelease",
+        (1, 1),
+        (0, 0),
+        "EntryPoint! ApplicationName Canary CanaryPartitions MemorySize Role EnvironmentVariables",
+    ),
     ("AWS/Approval/Manual", (0, 0), (0, 0), "CustomData ExternalEntityLink"),
     ("AWS/Invoke/Lambda", (0, 5), (0, 5), "FunctionName! UserParameters"),
     ("AWS/Rule/CloudWatchAlarm", (0, 0), (0, 0), "AlarmName! WaitTime AlarmStates"),

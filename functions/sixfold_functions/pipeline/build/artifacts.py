@@ -166,7 +166,7 @@ async def unpack(
             )
             await directories.run_in_thread(_undo_umask, target)
             return empty_submodules
-        async with _open_scratch_directory(process) as scratch:
+        async with open_scratch_directory(process) as scratch:
             await _save(process, artifact, scratch / "archive")
             await directories.run_in_thread(archive.unpack, scratch / "archive", target)
         return []
@@ -187,7 +187,7 @@ async def as_archive(process: Process, artifact: Artifact, archive_format: str, 
     if artifact.format == archive_format:
         return artifact
     with _translate_errors():
-        async with _open_scratch_directory(process) as scratch:
+        async with open_scratch_directory(process) as scratch:
             source, converted = scratch / "source", scratch / "converted"
             if artifact.format == "git":
                 await unpack(process, artifact, scratch / "work", shared=True)
@@ -218,7 +218,8 @@ def _translate_errors() -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _open_scratch_directory(process: Process) -> AsyncIterator[Path]:
+async def open_scratch_directory(process: Process) -> AsyncIterator[Path]:
+    """Yields an empty directory, and removes it afterwards."""
     parent = directories.get_scratch_directory(process.data_dir)
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(dir=parent))

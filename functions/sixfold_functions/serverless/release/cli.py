@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec.structs import replace
 
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
@@ -32,7 +33,7 @@ NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return as soon as
 @command()
 async def release(
     ctx: typer.Context,
-    file: Annotated[Path, typer.Argument(help="The file with the functions. Its directory is released.")],
+    file: Annotated[Path, typer.Argument(help="The file with the functions. Its project is released.")],
     name: Annotated[
         str | None, typer.Option(help="The application.", show_default="the directory's name, as in shop/app.py")
     ] = None,
@@ -61,8 +62,6 @@ async def release(
 
     Example:  sixfold release app.py --canary 10m
     """
-    from sixfold_functions.serverless.build import archive
-
     if not file.is_file() or file.suffix != ".py":
         raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
     file = file.parent.resolve() / file.name
@@ -70,7 +69,7 @@ async def release(
     variables.update(env_file.parse_options(env or (), os.environ))
     application = client.derive_name(file.parent.name, file.name) if name is None else name
     options = client.Options(
-        entry_point=file.name,
+        entry_point="",
         memory_mb=memory,
         role=role,
         variables=variables,
@@ -82,9 +81,10 @@ async def release(
     options.validate()
     async with _open_call(ctx, "UpdateFunctionCode", application) as call:
         with Wait(f"packing {file.parent}"):
-            data = await asyncio.to_thread(archive.pack, file)
+            archive = await asyncio.to_thread(client.pack, file, excluded=[call.process.data_dir, *(env_files or ())])
+        options = replace(options, entry_point=archive.entry_point)
         started = await client.start_release(
-            call, application, data, options, source=str(file), is_default_name=name is None
+            call, application, archive.data, options, source=str(file), is_default_name=name is None
         )
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
@@ -168,9 +168,7 @@ def delete(
 @contextlib.asynccontextmanager
 async def _open_call(ctx: typer.Context, operation: str, name: str) -> AsyncIterator[iam.ApiCall]:
     """Yields a call of the operator. Raises UsageError unless a system runs, which does the work."""
-    if base.find_running_system(ctx) is None:
-        data_dir = base.get_settings(ctx).data_dir
-        raise UsageError(f"no system runs on {data_dir}; start it with `sixfold up`, or check --data-dir")
+    client.require_system(base.get_settings(ctx).data_dir)
     async with base.process(ctx) as process:
         call = frame.build_local_call("lambda", operation, {"functionName": name})
         try:

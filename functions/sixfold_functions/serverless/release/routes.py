@@ -52,7 +52,9 @@ def routes(gateway: Gateway) -> Sequence[Route]:
                 raise Problem(409, str(error)) from None
             if result is None:
                 return Response(status_code=204)
-            return Response(msgspec.json.encode(result), 202 if method == "POST" else 200, media_type="application/json")
+            return Response(
+                msgspec.json.encode(result), 202 if method == "POST" else 200, media_type="application/json"
+            )
 
         permission: Declaration = Filtered("applications")
         if actions:

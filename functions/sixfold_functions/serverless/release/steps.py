@@ -141,7 +141,9 @@ def _require_own_names(catalog: Catalog, version: Version) -> None:
     others = [catalog.get_version(other.application, other.number or 0) for other in plans.list_open_releases(catalog)]
     applications = changes.map_functions(catalog)
     applications.update({item.name: other.application for other in others if other for item in other.declarations})
-    owners.update({name: f"the application {owner}" for name, owner in applications.items() if owner != version.application})
+    owners.update(
+        {name: f"the application {owner}" for name, owner in applications.items() if owner != version.application}
+    )
     for declaration in version.declarations:
         if declaration.name in owners:
             raise ReleaseError(
@@ -168,7 +170,9 @@ async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
             version, updates = stored[0], [APPLICATIONS.put(application.name, application)]
         else:
             version, updates = changes.publish_version(application, version)
-        state = release.state if rollout.is_unchanged else ReleaseState.CANARY if rollout.canary else ReleaseState.SHIFTING
+        state = (
+            release.state if rollout.is_unchanged else ReleaseState.CANARY if rollout.canary else ReleaseState.SHIFTING
+        )
         release = replace(release, number=version.number, state=state)
         await STORE.write(ctx.process, *updates, RELEASES.put(release.id, release))
     canary = replace(rollout.canary, number=version.number) if rollout.canary else None

@@ -134,7 +134,9 @@ def _list_aliases(description: Description, version: Version) -> list[str]:
     names = [alias.name for alias in description.aliases if alias.number == version.number]
     for canary in (alias.canary for alias in description.aliases):
         if canary is not None and canary.number == version.number:
-            share = f"partitions {' '.join(map(str, canary.partitions))}" if canary.partitions else f"{canary.weight:.0%}"
+            share = (
+                f"partitions {' '.join(map(str, canary.partitions))}" if canary.partitions else f"{canary.weight:.0%}"
+            )
             names.append(f"canary ({share})")
     return names
 
