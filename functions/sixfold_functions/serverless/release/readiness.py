@@ -50,7 +50,11 @@ class Readiness:
             self._without_problem_s = now_s
 
         crashed = [(name, worker) for name, worker in workers if worker.crashes >= CRASHES_MAX]
-        if crashed:
+        halted = [(name, worker) for name, worker in workers if worker.state == "halted" and not worker.is_canary]
+        if halted:
+            name, worker = halted[0]
+            self.failure = f"a worker of {name} has stopped: {worker.reason}"
+        elif crashed:
             name, worker = crashed[0]
             self.failure = f"a worker of {name} has crashed {worker.crashes} times: {worker.reason}"
         elif now_s - self._without_problem_s >= PROBLEM_TIMEOUT_S:

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
-from sixfold.catalog import load_catalog
 from sixfold.publisher import Publisher
 from sixfold_events import Tombstone
 from sixfold_events.types.serverless import ServerlessCatalogChanged
@@ -122,7 +121,6 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
     if failed := [result for result in checked.results if result.problems]:
         raise ReleaseError(f"the check `{failed[0].name}` has failed: {failed[0].problems[0]}"[:REASON_CHARS_MAX])
     version = plan.candidate if plan.release.is_rollback else checked.version
-    _require_own_names(await STORE.read(ctx.process), version)
     if live is not None and not plan.release.is_rollback and changes.has_same_content(live, version):
         has_canary = plan.previous is not None and plan.previous.canary is not None  # of a terminated run
         return Rollout(plan=plan, version=live, is_unchanged=not has_canary)
@@ -136,20 +134,14 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
 
 
 def _require_own_names(catalog: Catalog, version: Version) -> None:
-    """Raises ReleaseError if a function's name is in use, because the two would share one consumer group."""
-    owners = dict.fromkeys(load_catalog().functions, "Sixfold itself")
-    others = [catalog.get_version(other.application, other.number or 0) for other in plans.list_open_releases(catalog)]
-    applications = changes.map_functions(catalog)
-    applications.update({item.name: other.application for other in others if other for item in other.declarations})
-    owners.update(
-        {name: f"the application {owner}" for name, owner in applications.items() if owner != version.application}
-    )
-    for declaration in version.declarations:
-        if declaration.name in owners:
-            raise ReleaseError(
-                f"{owners[declaration.name]} already has a function {declaration.name}; give yours another `name=`, or "
-                "release it under the name of that application"
-            )
+    """Raises ReleaseError if another application has taken the name of a function since the checks, or is about to."""
+    owners = changes.map_functions(catalog)
+    for release in plans.list_open_releases(catalog):
+        if release.number is not None and (other := catalog.get_version(release.application, release.number)):
+            owners.update({declaration.name: other.application for declaration in other.declarations})
+    for name in (declaration.name for declaration in version.declarations):
+        if owners.get(name, version.application) != version.application:
+            raise ReleaseError(f"the application {owners[name]} has a function {name}; rename yours with name=")
 
 
 @step(retry=_UNTIL_DONE)
@@ -365,10 +357,14 @@ async def _race(*coroutines: Coroutine[Any, Any, T]) -> T:
 
 async def _update(ctx: StepContext, **fields: object) -> None:
     """Stores progress in the release."""
-    async with STORE.lock(ctx.process) as catalog:
-        change = RELEASES.put(ctx.run_id, replace(_get_release(catalog, ctx), **fields))
-        if not catalog.is_applied(change):
-            await STORE.write(ctx.process, change)
+
+    async def write() -> None:
+        async with STORE.lock(ctx.process) as catalog:
+            change = RELEASES.put(ctx.run_id, replace(_get_release(catalog, ctx), **fields))
+            if not catalog.is_applied(change):
+                await STORE.write(ctx.process, change)
+
+    await asyncio.shield(write())  # a cancelled write could arrive after the lock is free, and undo another one
 
 
 def _get_release(catalog: Catalog, ctx: StepContext) -> Release:
