@@ -46,6 +46,7 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
                 called[importer[0]].add(target[0])
     del called["aws"]  # shared code, not a capability
     called["pipeline"].remove("deploy")  # it only reads topics of `deploy`, and builds work without agents
+    called["pipeline"].remove("serverless")  # only the action that releases needs it, and says so if it is missing
     declared = {
         installed_capability.name: set(installed_capability.needs)
         for installed_capability in capability.discover()

@@ -66,8 +66,8 @@ class Project:
         return self.call("versions", self.name)
 
     def add(self, *keys: str) -> None:
-        lines = "".join(json.dumps({"key": key}) + "\n" for key in keys)
-        self.sixfold.run_ok("publish", f"{self.name}.added", "--stdin", text=lines)
+        for key in keys:
+            self.sixfold.run_ok("publish", "--topic", f"{self.name}.added", "--key", key, "--data", json.dumps({"key": key}))
 
     def read_results(self, count: int) -> list[Any]:
         """Returns the function's results, when there are at least `count`."""

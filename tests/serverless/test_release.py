@@ -1,0 +1,256 @@
+"""Releases and rollbacks by commands, routes and pipelines, in a whole system."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from tests.clients.cases import Account
+from tests.functions.deploy.cloud import policy
+from tests.functions.git.git_client import Git
+from tests.runtime.cli.commands import Sixfold, eventually, read_until
+from tests.serverless import systems
+from tests.serverless.systems import Project
+
+from sixfold import credentials
+from sixfold.files import system_file
+from sixfold.gateway_client import Signature
+from sixfold_functions.serverless import client
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+KEYS = [f"key-{number}" for number in range(24)]
+FAIL = 'raise PermanentError("a defect")'
+PIPELINE = """\
+version: 1
+{role}
+stages:
+  - name: release
+    actions: [{{name: release, category: Deploy, function: app.py, {options}}}]
+"""
+
+
+@pytest.fixture(scope="module")
+def sixfold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sixfold]:
+    """One system for all tests. Each has its own applications."""
+    with systems.run_system(tmp_path_factory.mktemp("release"), "serverless,pipeline") as system:
+        yield system
+
+
+def get_live(project: Project) -> tuple[int, Any]:
+    [alias] = project.describe()["aliases"]
+    return alias["number"], alias["canary"]
+
+
+def open_iam(sixfold: Sixfold) -> Any:
+    secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
+    return Account(str(system_file.read_gateway_url(sixfold.data_dir)), secret).client("iam", "", "local")
+
+
+def read_audit(sixfold: Sixfold, name: str) -> list[tuple[str, str]]:
+    records = [json.loads(line)["data"] for line in sixfold.run_ok("tail", "iam.calls", "--json").splitlines()]
+    return [(record["action"], record["error_code"]) for record in records if record["resource"].endswith(f":{name}")]
+
+
+def wait_for_canary(project: Project) -> None:
+    eventually(lambda: project.describe()["releases"][0]["canary_ends_at_ms"], "the canary runs")
+
+
+def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(sixfold: Sixfold, tmp_path: Path) -> None:
+    shop = Project(sixfold, tmp_path / "shop")
+    shop.file.write_text("import no_such_package")
+    rejected = sixfold.run("release", str(shop.file))
+    assert (rejected.returncode, "no_such_package" in rejected.stdout) == (1, True)
+    assert "shop" not in sixfold.run_ok("versions")
+
+    shop.write("one")
+    assert shop.release("--env", "SUFFIX=-secret", "--memory", "300")["number"] == 1
+    shop.add("ada")
+    shop.read_results(1)
+    assert shop.release("--env", "SUFFIX=-secret")["state"] == "unchanged"
+    namesake = Project(sixfold, tmp_path / "other" / "shop")
+    assert "--name shop" in sixfold.run_failing("release", namesake.write("other"), code=2)
+
+    assert "version 2 of shop is live" in sixfold.run_ok("release", shop.write("two"))
+    shop.add("ada")
+    shop.read_results(2)
+    assert shop.call("rollback", "shop-count", "--force")["number"] == 1
+    shop.add("ada")
+    results = [(result["total"], result["label"]) for result in shop.read_results(3)]
+    assert results == [(1, "one-secret"), (2, "two-secret"), (3, "one-secret")]
+    assert "no earlier version" in sixfold.run_failing("rollback", "shop", code=2)
+    assert [version["configuration"]["memory_mb"] for version in shop.describe()["versions"]] == [300, 300]
+    assert "1 running (version 1)" in sixfold.run_ok("versions", "shop")
+    for topic in ("serverless.catalog", "serverless.releases", "iam.calls"):
+        assert "-secret" not in sixfold.run_ok("tail", topic, "--json")
+
+    sixfold.run_ok("serverless", "delete", "shop", "--yes")
+    assert "shop" not in sixfold.run_ok("versions")
+    assert read_audit(sixfold, "shop")[-1] == ("DeleteFunction", "")
+
+
+def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_path: Path) -> None:
+    project = Project(sixfold, tmp_path / "ann")
+    project.file.write_text("raise ValueError('it does not start')")
+    body = {"entry_point": "app.py", "archive": base64.b64encode(client.pack(project.file).data).decode()}
+    users = open_iam(sixfold)
+    users.create_user(UserName="ann")
+    allowed = {"Action": "lambda:*", "Resource": client.format_arn("ann")}
+    users.put_user_policy(UserName="ann", PolicyName="own", PolicyDocument=policy(allowed))
+    key = users.create_access_key(UserName="ann")["AccessKey"]
+    signature = Signature(key["AccessKeyId"], key["SecretAccessKey"])
+    url = f"{users.meta.endpoint_url}/applications"
+    with httpx.Client(base_url=url, auth=signature, timeout=None, trust_env=False) as http:
+        denied = [
+            http.get("/bob"),
+            http.get("/bob/releases/1"),
+            http.delete("/bob"),
+            http.post("/bob/releases", json=body),
+            http.post("/bob/rollback"),
+            http.post("/bob/promotion"),
+            http.post("/ann/releases", json={**body, "role": "admin"}),
+        ]
+        assert [response.status_code for response in denied] == [403] * 7
+        invalid = [{"archive": "AAAA"}, {"memory_mb": 1}, {"canary_s": -1}, {"variables": {"A B": ""}}, {"timeout": 1}]
+        assert [http.post("/ann/releases", json=body | change).status_code for change in invalid] == [400] * 5
+        assert http.post("/ann/rollback", content=bytes(2000)).status_code == 413
+        path = f"/ann/releases/{http.post('/ann/releases', json=body).json()['id']}"
+        eventually(lambda: http.get(path).json()["finished_at_ms"], "the release ends")
+        assert "it does not start" in http.get(path).json()["reason"]
+        assert (http.get("/ann").status_code, http.get(url).json()) == (404, [])
+    assert {code for _, code in read_audit(sixfold, "bob")} == {"AccessDeniedException"}
+
+
+class Repository:
+    """A repository whose pipeline releases its `app.py`."""
+
+    def __init__(self, sixfold: Sixfold, home: Path, name: str) -> None:
+        self.sixfold, self.name, self._git = sixfold, name, Git(home, sixfold.data_dir)
+        url = sixfold.json("git", "create", name)["clone_url"]
+        self._directory = asyncio.run(self._git.create_working_copy(name, url))
+
+    def push(self, code: str, options: str = "", role: str = "") -> str:
+        async def push() -> str:
+            await self._git.commit(self._directory, "app.py", code)
+            text = PIPELINE.format(role=role and f"role: {role}", options=options)
+            commit = await self._git.commit(self._directory, "pipeline.yaml", f"{text}# {hash(code)}")
+            await self._git("push", "--quiet", "origin", "HEAD:main", cwd=self._directory)
+            return commit
+
+        return asyncio.run(push())
+
+    def follow(self, commit: str) -> tuple[str, str]:
+        """Returns the status and the summary of the action, when its execution has ended."""
+        shown = self.sixfold.run("pipeline", "show", self.name, "--commit", commit, "--follow", "--json")
+        [action] = json.loads(shown.stdout)["stages"][1]["actions"]
+        return action["status"], action["summary"]
+
+
+def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, tmp_path: Path) -> None:
+    web = Repository(sixfold, tmp_path, "web")
+    (tmp_path / "policy.json").write_text(policy({"Action": "lambda:*", "Resource": client.format_arn("web")}))
+    sixfold.run_ok("role", "create", "web-pipeline", "--for-pipeline", "web", "--policy", str(tmp_path / "policy.json"))
+    for options, action in [("application: other", "lambda:CreateFunction"), ("role: admin", "iam:PassRole")]:
+        status, summary = web.follow(web.push(systems.format_app("web", options), options, "web-pipeline"))
+        assert (status, f"not authorized to perform: {action}" in summary) == ("Failed", True)
+
+    commit = web.push(systems.format_app("web", "one"), 'env: {SUFFIX: "-#{source.BranchName}"}', "web-pipeline")
+    assert web.follow(commit) == ("Succeeded", "version 1 of web is live")
+    project = Project(sixfold, tmp_path / "local" / "web")
+    project.add("ada")
+    assert project.read_results(1)[0]["label"] == "one-main"
+
+
+@pytest.mark.long
+def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_a_stop(
+    sixfold: Sixfold, tmp_path: Path
+) -> None:
+    site, project = Repository(sixfold, tmp_path, "site"), Project(sixfold, tmp_path / "local" / "site")
+    assert site.follow(site.push(systems.format_app("site", "one")))[0] == "Succeeded"
+    status, summary = site.follow(site.push("import no_such_package"))
+    assert (status, "no_such_package" in summary) == ("Failed", True)
+
+    def wait_for_summary(text: str) -> None:
+        eventually(lambda: text in " ".join(sixfold.run_ok("pipeline", "show", "site").split()), text)
+
+    project.write("by hand")
+    project.release("--name", "site", "--canary", "1h", "--no-wait")
+    site.push(systems.format_app("site", "three"), "application: site, canary: 1h")
+    wait_for_summary("waits, because another release")
+    wait_for_canary(project)
+    project.call("rollback", "site")
+    wait_for_summary("version 3 of site runs as a canary")
+    sixfold.run_ok("pipeline", "stop", "site")
+    eventually(lambda: project.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
+    assert get_live(project) == (1, None)
+
+
+@pytest.mark.long
+def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixfold: Sixfold, tmp_path: Path) -> None:
+    bank = Project(sixfold, tmp_path / "bank")
+    bank.write("one")
+    bank.release()
+    bank.add(*KEYS)
+
+    bank.write("two", FAIL)
+    process = sixfold.start("release", str(bank.file), "--canary", "1h")
+    read_until(process, "runs as a canary until")
+    assert "another release of bank is running" in sixfold.run_failing("release", str(bank.file), code=2)
+    bank.add(*KEYS)
+    output, _ = process.communicate(timeout=200)
+    assert (process.returncode, "was rolled back" in output, "a defect" in output) == (1, True, True), output
+    assert sorted(result["total"] for result in bank.read_results(48)) == [1] * 24 + [2] * 24
+
+    bank.write("three")
+    process = sixfold.start("release", str(bank.file), "--canary", "1h")
+    read_until(process, "runs as a canary until")
+    process.send_signal(signal.SIGINT)
+    assert "It goes on" in process.communicate(timeout=200)[0]
+    bank.add(*KEYS)
+    assert {result["label"] for result in bank.read_results(72) if result["total"] == 3} == {"one", "three"}
+    assert bank.call("rollback", "bank")["state"] == "rolled_back"
+    assert get_live(bank) == (1, None)
+
+    bank.release("--canary", "1h", "--no-wait")
+    wait_for_canary(bank)
+    assert bank.call("promote", "bank")["state"] == "released"
+    bank.write("five")
+    assert bank.release("--canary", "2s")["state"] == "released"
+    assert [bank.call("rollback", "bank")["number"] for _ in range(2)] == [4, 1]
+    assert bank.call("rollback", "bank", "--to", "5")["number"] == 5
+    assert bank.release("--check", "--memory", "200")["state"] == "checked"
+    assert get_live(bank) == (5, None)
+
+
+@pytest.mark.long
+def test_a_version_whose_workers_crash_is_undone_also_if_it_is_the_first(sixfold: Sixfold, tmp_path: Path) -> None:
+    mill = Project(sixfold, tmp_path / "mill")
+    sixfold.run_ok("topics", "create", "mill.added")
+    mill.add("ada")
+    mill.write("one", "os._exit(3)")
+    assert "crashed" in mill.release(code=1)["reason"]
+    assert mill.describe()["aliases"] == []
+    mill.write("two")
+    assert mill.release()["number"] == 2
+    assert mill.read_results(1) == [{"key": "ada", "total": 1, "label": "two"}]
+
+
+@pytest.mark.long
+def test_a_terminated_run_does_not_block_its_application(sixfold: Sixfold, tmp_path: Path) -> None:
+    farm = Project(sixfold, tmp_path / "farm")
+    farm.write("one")
+    farm.release()
+    farm.write("two")
+    started = farm.release("--canary", "1h", "--no-wait")
+    wait_for_canary(farm)
+    sixfold.run_ok("runs", "terminate", "serverless.release", started["id"])
+    eventually(lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end")
+    assert farm.call("rollback", "farm")["state"] == "released"
+    assert get_live(farm) == (1, None)

@@ -1,0 +1,73 @@
+"""Releases end, and released functions come back, after `kill -9` of the whole system."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+
+import pytest
+from tests.runtime.cli.commands import Sixfold, eventually
+from tests.serverless import systems
+from tests.serverless.systems import Project
+from tests.support import leftovers
+
+KEYS = [f"key-{number}" for number in range(12)]
+
+
+def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
+    def kill_all() -> bool:
+        pids = leftovers.find_processes(sixfold.data_dir)
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return not pids
+
+    eventually(kill_all, "all processes are dead")
+    systems.start(sixfold, bus_url=bus_url)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("bus_name", ["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
+def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
+    request: pytest.FixtureRequest, tmp_path: Path, bus_name: str
+) -> None:
+    bus_url = f"kafka://{request.getfixturevalue('own_kafka')}" if bus_name == "kafka" else "embedded:"
+    with systems.run_system(tmp_path, bus_url=bus_url) as sixfold:
+        shop = Project(sixfold, tmp_path / "shop")
+        shop.write("one")
+        shop.release()
+        rounds = 0
+
+        def crash_in(*states: str) -> None:
+            """Kills the system when the last release has one of `states`."""
+            nonlocal rounds
+            eventually(lambda: shop.describe()["releases"][0]["state"] in states, f"the release is {states[0]}")
+            crash_and_restart(sixfold, bus_url)
+            shop.add(*KEYS)
+            rounds += 1
+
+        crash_in("released")
+        shop.write("two")
+        shop.release("--canary", "1h", "--no-wait")
+        crash_in("checking", "canary")
+        crash_in("canary")
+        shop.call("promote", "shop", "--no-wait")
+        crash_in("shifting", "released")
+        eventually(lambda: shop.describe()["releases"][0]["state"] == "released", "the release ends")
+
+        shop.write("three", 'raise PermanentError("a defect")')
+        shop.release("--canary", "1h", "--no-wait")
+        crash_in("canary")
+        crash_in("rolling_back", "rolled_back")
+        eventually(lambda: shop.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
+
+        results = shop.read_results(rounds * len(KEYS))
+        for key in KEYS:
+            assert [result["total"] for result in results if result["key"] == key] == list(range(1, rounds + 1))
+        description = shop.describe()
+        assert [version["number"] for version in description["versions"]] == [3, 2, 1]
+        assert [(alias["number"], alias["canary"]) for alias in description["aliases"]] == [(2, None)]

@@ -1,0 +1,158 @@
+"""The parts of a release that need no system: its history, the readiness of workers, and its options."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.runtime.cli.commands import Sixfold
+
+from sixfold.errors import UsageError
+from sixfold_functions.catalog import Change
+from sixfold_functions.pipeline import definition
+from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE, VERSIONS, Catalog
+from sixfold_functions.serverless.model import (
+    LIVE,
+    Application,
+    Code,
+    Configuration,
+    FunctionStatus,
+    Release,
+    ReleaseState,
+    Version,
+    WorkerStatus,
+)
+from sixfold_functions.serverless.release import env_file, plan, readiness
+
+DRAFT = Version(
+    id="v",
+    application="shop",
+    application_id="a",
+    number=0,
+    code=Code(digest="", size_bytes=0, entry_point="app.py"),
+    configuration=Configuration(),
+    created_at_ms=0,
+)
+
+
+def apply(catalog: Catalog, *updates: Change) -> None:
+    for change in updates:
+        catalog.apply(STORE.to_event(change))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int) -> None:
+    generator, catalog = random.Random(seed), Catalog()
+    apply(catalog, APPLICATIONS.put("shop", Application(name="shop", id="a", kind="module", created_at_ms=0)))
+    stack: list[int] = []
+    for time_ms in range(200):
+        action = generator.choices(["release", "fail", "rollback", "reject"], [4, 3, 2, 2])[0]
+        alias = catalog.get_alias("shop", LIVE)
+        if action in ("release", "fail"):
+            version, updates = changes.publish_version(catalog[APPLICATIONS]["shop"], DRAFT)
+            apply(catalog, *updates)
+        if action == "release":
+            apply(catalog, changes.put_alias(changes.move_alias(catalog, "shop", LIVE, version.number)))
+            stack = [*stack[-changes.PREVIOUS_VERSIONS_MAX :], version.number]
+        elif action == "rollback" and alias is not None and len(stack) > 1:
+            apply(catalog, changes.put_alias(changes.roll_back_alias(alias, alias.previous_numbers[0])))
+            stack.pop()
+        name = f"unknown-{time_ms}" if action == "reject" else "shop"
+        release = Release(
+            id=str(time_ms), application=name, state=ReleaseState.RELEASED, started_at_ms=time_ms, finished_at_ms=1
+        )
+        apply(catalog, RELEASES.put(release.id, release))
+        apply(catalog, *changes.delete_history(catalog, name))
+
+        alias = catalog.get_alias("shop", LIVE)
+        assert ([alias.number, *alias.previous_numbers] if alias else []) == stack[::-1]
+        assert all(catalog.get_version("shop", number) for number in stack)
+        assert len(catalog[VERSIONS]) <= 2 * changes.PREVIOUS_VERSIONS_MAX + 1
+        assert len(catalog[RELEASES]) <= 2 * changes.RELEASES_MAX
+        assert release.id in catalog[RELEASES]
+
+
+def create_status(name: str = "count", applied: int = 2, problem: str = "", wanted: int = 2, **worker: Any) -> FunctionStatus:
+    fields = {"process": name, "version_id": "v", "number": 2, "revision": wanted, "state": "running", **worker}
+    return FunctionStatus(
+        function=name,
+        application="shop",
+        applied_revision=applied,
+        wanted_revision=wanted,
+        workers=(WorkerStatus(**fields),),
+        problem=problem,
+    )
+
+
+@pytest.mark.parametrize(
+    ("statuses", "after_s", "outcome"),
+    [
+        ([create_status()], 0.5, "waits"),
+        ([create_status()], 1, "ready"),
+        ([create_status(crashes=1)], 1, "ready"),
+        ([], 1, "waits"),
+        ([create_status(applied=1)], 1, "waits"),
+        ([create_status(applied=5, wanted=5)], 1, "waits"),  # of a deleted application with the same name
+        ([create_status(), create_status("removed", wanted=1)], 1, "waits"),
+        ([create_status(crashes=1, state="waiting")], 1, "waits"),
+        ([create_status(crashes=2, reason="exit code 3")], 0, "crashed 2 times: exit code 3"),
+        ([create_status(state="halted", reason="no topic")], 0, "has stopped: no topic"),
+        ([create_status(applied=1, problem="no role")], 1, "waits"),
+        ([create_status(applied=1, problem="no role")], readiness.PROBLEM_TIMEOUT_S, "cannot start: no role"),
+        ([create_status(applied=1, wanted=1, problem="no role", crashes=9)], readiness.PROBLEM_TIMEOUT_S, "waits"),
+        ([create_status(applied=1)], readiness.TIMEOUT_S, "the workers of count were not ready"),
+    ],
+)
+def test_workers_are_ready_only_when_all_of_the_revision_have_run_for_a_while(
+    statuses: list[FunctionStatus], after_s: float, outcome: str
+) -> None:
+    state = readiness.Readiness(["count"], 2, 0.0, settle_s=1.0)
+    state.update(statuses, 0.0)
+    state.update(statuses, after_s)
+    assert outcome in (state.failure or ("ready" if state.is_ready else "waits"))
+
+
+def test_a_file_of_variables_is_read_literally_and_an_error_shows_no_value(tmp_path: Path) -> None:
+    path = tmp_path / "variables"
+    path.write_text("# a comment\n\nexport A = 'x y' # why\nB=$HOME#1 # why\nC=\"a=b\"\nD=\n")
+    assert env_file.read(path) == {"A": "x y", "B": "$HOME#1", "C": "a=b", "D": ""}
+    for line in ("secret", "A='secret", "A='secret' more"):
+        path.write_text(f"B=1\n{line}\n")
+        with pytest.raises(UsageError, match="line 2") as raised:
+            env_file.read(path)
+        assert "secret" not in str(raised.value)
+    assert env_file.parse_options(["A=b=c", "B"], {"B": "from the shell"}) == {"A": "b=c", "B": "from the shell"}
+
+
+def test_two_files_of_one_project_get_different_valid_names() -> None:
+    names = [plan.derive_name("my shop", file) for file in ("app.py", "src/billing.py")]
+    assert names == ["my-shop", "my-shop-billing"]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ((), "no system runs"),
+        (("--canary", "10"), "such as 30s or 10m"),
+        (("--canary-partitions", "2"), "no duration"),
+        (("--memory", "1"), "128 to 10240"),
+        (("--env", "NOT_IN_THE_SHELL"), "no such variable"),
+        (("--env", "A=1", "--unset-env", "A"), "both set and removed"),
+    ],
+)
+def test_the_command_says_why_it_cannot_release(tmp_path: Path, options: tuple[str, ...], message: str) -> None:
+    sixfold = Sixfold(tmp_path / "data")
+    assert message in " ".join(sixfold.run_failing("release", str(sixfold.app), *options, code=2).split())
+
+
+@pytest.mark.parametrize(
+    "keys",
+    ["function: ../app.py", "function: app", "function: app.py, canary: soon", "function: app.py, group: production"],
+)
+def test_an_invalid_release_in_a_pipeline_is_rejected_with_its_line(keys: str) -> None:
+    text = f"version: 1\nstages:\n- name: release\n  actions:\n  - {{name: release, category: Deploy, {keys}}}\n"
+    with pytest.raises(definition.DocumentError, match=r"pipeline\.yaml.*5"):
+        definition.parse(text.encode(), "shop", "main")
