@@ -5,15 +5,27 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tests.runtime.cli.commands import Sixfold, eventually
 from tests.serverless import systems
 from tests.serverless.systems import Project
-from tests.support import leftovers
+from tests.support import brokers, leftovers
 
 KEYS = [f"key-{number}" for number in range(12)]
+
+
+@pytest.fixture(params=["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
+def bus_url(request: pytest.FixtureRequest) -> Iterator[str]:
+    """On Kafka, a broker of its own, because a system's topics have fixed names."""
+    if request.param == "embedded":
+        yield "embedded:"
+        return
+    request.getfixturevalue("java")
+    with brokers.local() as bootstrap:
+        yield f"kafka://{bootstrap}"
 
 
 def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
@@ -31,11 +43,7 @@ def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("bus_name", ["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
-def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
-    request: pytest.FixtureRequest, tmp_path: Path, bus_name: str
-) -> None:
-    bus_url = f"kafka://{request.getfixturevalue('own_kafka')}" if bus_name == "kafka" else "embedded:"
+def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(tmp_path: Path, bus_url: str) -> None:
     with systems.run_system(tmp_path, bus_url=bus_url) as sixfold:
         shop = Project(sixfold, tmp_path / "shop")
         shop.write("one")

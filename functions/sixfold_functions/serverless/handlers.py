@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from sixfold import service
 from sixfold.process import Process
+from sixfold_functions.serverless.release.workflow import release
+
+__all__ = ["host", "release"]
 
 
 @service(
