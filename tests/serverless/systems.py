@@ -67,7 +67,9 @@ class Project:
 
     def add(self, *keys: str) -> None:
         for key in keys:
-            self.sixfold.run_ok("publish", "--topic", f"{self.name}.added", "--key", key, "--data", json.dumps({"key": key}))
+            self.sixfold.run_ok(
+                "publish", "--topic", f"{self.name}.added", "--key", key, "--data", json.dumps({"key": key})
+            )
 
     def read_results(self, count: int) -> list[Any]:
         """Returns the function's results, when there are at least `count`."""

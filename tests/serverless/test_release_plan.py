@@ -75,7 +75,9 @@ def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int)
         assert release.id in catalog[RELEASES]
 
 
-def create_status(name: str = "count", applied: int = 2, problem: str = "", wanted: int = 2, **worker: Any) -> FunctionStatus:
+def create_status(
+    name: str = "count", applied: int = 2, problem: str = "", wanted: int = 2, **worker: Any
+) -> FunctionStatus:
     fields = {"process": name, "version_id": "v", "number": 2, "revision": wanted, "state": "running", **worker}
     return FunctionStatus(
         function=name,

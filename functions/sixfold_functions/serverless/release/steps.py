@@ -107,7 +107,6 @@ async def check(plan: Plan, ctx: StepContext) -> Rollout:
 
 async def _check(plan: Plan, ctx: StepContext) -> Rollout:
     from sixfold_functions.serverless.build import checks
-    from sixfold_functions.serverless.canary import planning
 
     live = _get_previous_version(await STORE.read(ctx.process), plan)
     results: list[CheckResult] = []
@@ -126,11 +125,16 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
         return Rollout(plan=plan, version=live, is_unchanged=not has_canary)
     if live is None or not plan.canary_s:
         return Rollout(plan=plan, version=version)
+    return Rollout(plan=plan, version=version, canary=await _plan_canary(plan, live, version, ctx))
+
+
+async def _plan_canary(plan: Plan, live: Version, version: Version, ctx: StepContext) -> Canary:
+    from sixfold_functions.serverless.canary import planning
+
     try:
-        canary = await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
+        return await planning.plan_canary(ctx.process, live, version, plan.canary_partitions)
     except planning.CanaryError as error:
         raise ReleaseError(str(error)) from error
-    return Rollout(plan=plan, version=version, canary=canary)
 
 
 def _require_own_names(catalog: Catalog, version: Version) -> None:
