@@ -637,7 +637,7 @@ class Bus(Protocol):
     async def remove_members(self, group: str, prefix: str) -> None:
         """Removes the members whose static names start with `prefix`. Their processes must have ended.
 
-        Their partitions then move at once, and not after the session timeout.
+        Their partitions then move at once, and not after the session timeout. Only Kafka implements it.
         """
 
     async def save_offsets(self, group: str) -> bytes:

@@ -1,14 +1,17 @@
 """The names of a function's workers in its consumer group, and the removal of those that were killed.
 
 Kafka reserves the partitions of a killed member until its session times out, and delays each rebalance until then. The
-host knows at once that a worker has ended, so it removes the member itself. The embedded log needs none of this.
+host knows at once that a worker has ended, so it removes the member itself. On the embedded log, workers have no names, so that
+they leave the group with their connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 
+from sixfold.bus import supports_static_membership
 from sixfold.process import Process
+from sixfold.supervisor.entrypoint import MEMBER_VARIABLE
 
 
 class Members:
@@ -22,12 +25,15 @@ class Members:
         """Prefixes of members that may be left in the group; at first, those of an earlier process of this host."""
         self._removing = asyncio.Lock()
 
-    def format_name(self, slot: int) -> str:
-        """Returns the name for static membership of the worker with the number `slot`."""
+    def build_variables(self, slot: int) -> dict[str, str]:
+        """Returns the environment variables that give the worker with the number `slot` its name in the group."""
+        return {MEMBER_VARIABLE: self._format_name(slot)} if supports_static_membership(self._bus.url) else {}
+
+    def _format_name(self, slot: int) -> str:
         return f"{self._prefix}{slot}.worker"
 
     def mark_ended(self, slot: int) -> None:
-        self._ended.append(self.format_name(slot))
+        self._ended.append(self._format_name(slot))
 
     async def remove_ended(self) -> None:
         """Removes the members that have ended. Call it before each start of a worker. Raises BusError."""

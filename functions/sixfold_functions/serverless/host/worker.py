@@ -13,7 +13,7 @@ from typing import Literal
 from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.release.protocol import Failed, WorkerArguments, WorkerMessage
-from sixfold.supervisor import entrypoint, spawn
+from sixfold.supervisor import spawn
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold_functions.serverless.host.desired import WorkerSpec
@@ -158,7 +158,7 @@ class Worker:
                 entry=_ENTRY,
                 argument=self._build_arguments(server),
                 name=self.name,
-                variables={**launch.environment, entrypoint.MEMBER_VARIABLE: self._members.format_name(self.slot)},
+                variables={**launch.environment, **self._members.build_variables(self.slot)},
                 descriptors=launch.descriptors,
             )
             return _Run(forked, asyncio.create_task(self._follow(forked, stack.pop_all()), name=self.name))

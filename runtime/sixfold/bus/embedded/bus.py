@@ -224,7 +224,7 @@ class EmbeddedBus:
             await asyncio.sleep(_MEMBERS_RETRY_DELAY_S)
 
     async def remove_members(self, group: str, prefix: str) -> None:
-        """Does nothing, because a member ends with its connection."""
+        """Does nothing, because a member without a static name ends with its connection."""
 
     async def save_offsets(self, group: str) -> bytes:
         return b""
