@@ -207,6 +207,9 @@ class Sleep(msgspec.Struct, frozen=True, kw_only=True):
     """The time of its next timer, retry or schedule; None if it has none."""
     idle: Idle | None = None
     """Where its last worker stood. Without it, the function is woken immediately."""
+    version_id: str = ""
+    revision: int = 0
+    """What that worker ran. Other code may read other topics, so a change wakes the function."""
     saved_offsets: bytes = b""
     """The result of `Bus.save_offsets`, because Kafka deletes the offsets of a group that has no members."""
     committed_total: int = 0

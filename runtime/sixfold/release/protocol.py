@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from sixfold.bus.base import Placement
+from sixfold.worker.load import Load
 
 FORKED = b"forked"
 """The fork server's first message about a child, with a descriptor of the process. The second is the exit code. Any
@@ -38,4 +39,4 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     reason: str
 
 
-WorkerMessage = Failed
+WorkerMessage = Failed | Load

@@ -26,7 +26,7 @@ from sixfold.release.protocol import Failed, WorkerArguments
 from sixfold.supervisor import entrypoint, forkserver, supervisor_channel
 from sixfold.telemetry import logs
 from sixfold.topology import Topology
-from sixfold.worker import runner
+from sixfold.worker import load_monitor, runner
 from sixfold.worker.settings import DEFAULT
 
 _START_POLL_INTERVAL_S = 0.02
@@ -111,6 +111,7 @@ async def _run_function(
                 runs_key_by=False,
             )
         )
+        reports = asyncio.create_task(load_monitor.report_load(process, function.name, channel.send), name="load")
         try:
             running = await process.resources.get(runner.RunningFunctions)
             while not work.done() and not (is_open.is_set() and running.check_started()):
@@ -120,7 +121,8 @@ async def _run_function(
             await work
         finally:
             process.stopping.set()
-            await asyncio.gather(work, return_exceptions=True)
+            reports.cancel()
+            await asyncio.gather(work, reports, return_exceptions=True)
 
 
 async def _prepare(process: Process, function: AnyFunction, catalog: Catalog) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from sixfold.bus.base import TopicPartition
@@ -25,10 +27,10 @@ class Idle(msgspec.Struct, frozen=True, kw_only=True):
     """Its metrics, which also name its topics, tables and start position."""
 
 
-class Load(msgspec.Struct, frozen=True, kw_only=True):
+class Load(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """How busy a worker was since its last report."""
 
-    partitions: frozenset[int] = frozenset()
+    partitions: frozenset[Annotated[int, msgspec.Meta(ge=0, lt=100_000)]] = frozenset()
     """The partition numbers that it owns."""
     busy_share: float = 0.0
     """The used share of its `concurrency`, from 0 to 1."""

@@ -235,7 +235,7 @@ class ForkServerPool:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self._idle_s = read_idle_s(os.environ)
+        self._idle_s = read_timeout_s(os.environ, IDLE_VARIABLE, IDLE_S)
         self._entries: dict[str, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """With those of the servers that are ending."""
@@ -302,13 +302,13 @@ class ForkServerPool:
             entry.started.set_result(error)
 
 
-def read_idle_s(environ: Mapping[str, str]) -> float:
-    """Returns how long an unused fork server is kept. Raises UsageError if the variable is invalid."""
-    text = environ.get(IDLE_VARIABLE, "").strip()
+def read_timeout_s(environ: Mapping[str, str], variable: str, default_s: float) -> float:
+    """Returns the seconds in an environment variable. Raises UsageError if it is invalid."""
+    text = environ.get(variable, "").strip()
     with contextlib.suppress(ValueError):
-        if 0 <= (idle_s := float(text or IDLE_S)) < 1e9:
+        if 0 <= (idle_s := float(text or default_s)) < 1e9:
             return idle_s
-    raise errors.UsageError(f"{IDLE_VARIABLE}={text[:64]}: expected seconds from 0, for example 600")
+    raise errors.UsageError(f"{variable}={text[:64]}: expected seconds from 0, for example 600")
 
 
 def _create_socket_pair(

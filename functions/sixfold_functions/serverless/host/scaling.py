@@ -97,7 +97,8 @@ class Scaler:
         if now_s - self._samples[0].at_s < AVERAGE_S:
             return
         self._needed = max(self._needed, self._count_min, self._count_needed())
-        self._samples.popleft()
+        while now_s - self._samples[0].at_s >= AVERAGE_S:
+            self._samples.popleft()
         if self._needed >= self.count:
             self._restart_window(now_s)
         elif now_s - self._low_since_s >= self._down_after_s:

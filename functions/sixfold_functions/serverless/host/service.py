@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 from collections.abc import Awaitable, Callable
 
@@ -13,12 +14,16 @@ from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, BusError, TopicPartition
 from sixfold.process import Process
 from sixfold.supervisor import control, member_names
+from sixfold.telemetry.metrics import Counters
+from sixfold.worker.runner import Reporter
 from sixfold_functions import sandbox
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
+from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
 from sixfold_functions.serverless.isolation import launch
+from sixfold_functions.serverless.model import FunctionStatus, Sleep
 
 _LAST_STATUS_TIMEOUT_S = 2.0
 
@@ -30,8 +35,12 @@ async def run_host(process: Process) -> None:
         host = Host(process, pool, tasks)
         following = tasks.create_task(_retry(process, host.follow_catalog), name="follow the catalog")
         reporting = tasks.create_task(_retry(process, host.report_status), name="report the status")
+        waking = tasks.create_task(host.waker.run(), name="wake sleeping functions")
+        heartbeats = tasks.create_task(host.reporter.run(), name="report sleeping functions")
         await process.stopping.wait()
         following.cancel()
+        waking.cancel()
+        heartbeats.cancel()
         await host.stop()
         reporting.cancel()
 
@@ -48,6 +57,12 @@ class Host:
         self._workloads: dict[str, Workload] = {}
         self._group_tasks: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
+        self.waker = Waker(process.require_bus(), process.clock)
+        self._sleeping_counters: list[Counters] = []
+        waker_process = dataclasses.replace(process, name=f"{process.name}.waker")
+        self.reporter = Reporter(waker_process, self._sleeping_counters, refresh=self._collect_counters)
+        """Publishes the metrics of the sleeping functions, so that they do not count as missing."""
+        self._sleeping_at_stop: dict[str, FunctionStatus] = {}
 
     async def follow_catalog(self) -> None:
         """Applies the catalog now and after each change, until cancelled. Raises BusError."""
@@ -66,6 +81,7 @@ class Host:
             self._pool.end_idle({spec.version.id for workload in self._workloads.values() for spec in workload.specs})
             try:
                 await self._write_status()
+                await self.reporter.report()
                 await self._remove_deleted_data()
             except BusError:
                 self._changed.set()
@@ -75,15 +91,19 @@ class Host:
         """Stops all workers, after their current work."""
         groups = list(self.groups.values())
         self._workloads = {}
+        statuses = [group.get_status() for group in groups]
+        self._sleeping_at_stop = {status.function: status for status in statuses if status.sleep is not None}
         for group in groups:
             group.stop()
         await asyncio.gather(*self._group_tasks)
+        await self.reporter.finish()
         try:
             await asyncio.wait_for(self._write_status(), _LAST_STATUS_TIMEOUT_S)
         except (TimeoutError, BusError) as error:
             structlog.get_logger().info("the last status was not stored", action="status.missed", reason=str(error))
 
     async def _apply_catalog(self) -> None:
+        stored = (await STATUS.read(self._process))[FUNCTIONS]
         self._workloads = list_workloads(await STORE.read(self._process))
         for name, group in self.groups.items():
             if name not in self._workloads:
@@ -92,15 +112,15 @@ class Host:
             if name in self.groups:
                 self.groups[name].update(workload)
             else:
-                self._start_group(workload)
+                self._start_group(workload, stored[name].sleep if name in stored else None)
         self._changed.set()
 
     @functools.cached_property
     def _id(self) -> str:
         return member_names.read_identity(self._process.data_dir / control.DIRECTORY)
 
-    def _start_group(self, workload: Workload) -> None:
-        group = WorkerGroup(self._process, self._pool, workload, self._id, self._changed.set)
+    def _start_group(self, workload: Workload, sleep: Sleep | None) -> None:
+        group = WorkerGroup(self._process, self._pool, self.waker, workload, sleep, self._id, self._changed.set)
         self.groups[workload.function] = group
         task = self._tasks.create_task(self._run_group(group), name=f"workers of {workload.function}")
         self._group_tasks.add(task)
@@ -110,10 +130,14 @@ class Host:
         await group.run()
         del self.groups[group.workload.function]
 
+    def _collect_counters(self) -> None:
+        self._sleeping_counters[:] = [group.counters for group in self.groups.values() if group.counters is not None]
+
     async def _write_status(self) -> None:
         stored = await STATUS.read(self._process)
-        changes = [FUNCTIONS.put(name, group.get_status()) for name, group in self.groups.items()]
-        changes += [FUNCTIONS.delete(name) for name in stored[FUNCTIONS] if name not in self.groups]
+        statuses = {name: group.get_status() for name, group in self.groups.items()} | self._sleeping_at_stop
+        changes = [FUNCTIONS.put(name, status) for name, status in statuses.items()]
+        changes += [FUNCTIONS.delete(name) for name in stored[FUNCTIONS] if name not in statuses]
         await STATUS.write(self._process, *(change for change in changes if not stored.is_applied(change)))
 
     async def _remove_deleted_data(self) -> None:

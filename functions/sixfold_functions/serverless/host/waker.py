@@ -19,6 +19,7 @@ import fnmatch
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
+import msgspec
 import structlog
 
 from sixfold import clock as clocks
@@ -34,6 +35,9 @@ WAKE_AHEAD_MS = 5_000
 """A worker starts this long before a timer is due. Kafka delays the first member of a group by 3 s."""
 SCHEDULED_SLEEP_MS_MAX = 12 * 3_600_000
 """A scheduled function must pass the ticks of other functions before they are deleted, or it reports them as lost."""
+PARTITIONS_MAX = 1000
+IDLE_BYTES_MAX = 100_000
+"""A function with more partitions or a larger `Idle` stays awake, because its sleep must fit in one record."""
 TOPICS_S = 5.0
 OFFSETS_S = 60.0
 FETCH_WAIT_S = 1.0
@@ -45,14 +49,18 @@ def may_sleep(load: Load, idle_timeout_s: float, now_ms: int) -> bool:
     """Whether the only worker of a function has been idle for long enough, and is not needed again immediately."""
     if load.idle is None or load.idle_s < idle_timeout_s:
         return False
+    if len(load.idle.offsets) > PARTITIONS_MAX or len(msgspec.json.encode(load.idle)) > IDLE_BYTES_MAX:
+        return False
     return load.idle.wake_at_ms is None or load.idle.wake_at_ms - now_ms > 2 * WAKE_AHEAD_MS
 
 
-async def create_sleep(bus: Bus, name: str, idle: Idle) -> Sleep:
+async def create_sleep(bus: Bus, name: str, idle: Idle, version_id: str, revision: int) -> Sleep:
     """Returns the sleep of the function `name`, whose last worker has stopped. Raises BusError."""
     return Sleep(
         wake_at_ms=idle.wake_at_ms,
         idle=idle,
+        version_id=version_id,
+        revision=revision,
         saved_offsets=await bus.save_offsets(name),
         committed_total=sum((await bus.committed(name)).values()),
     )
@@ -73,22 +81,23 @@ async def prepare_offsets(bus: Bus, name: str, sleep: Sleep) -> None:
 
 
 class Waker:
-    """Calls `on_wake` with the name of a sleeping function when it has work, and forgets it. Run `run` as a task."""
+    """Tells sleeping functions when they have work. `run` must run as a task."""
 
-    def __init__(self, bus: Bus, clock: clocks.Clock, on_wake: Callable[[str], None]) -> None:
+    def __init__(self, bus: Bus, clock: clocks.Clock) -> None:
         self._bus = bus
         self._clock = clock
-        self._on_wake = on_wake
         self._sleepers: dict[str, Idle] = {}
         self._committed_totals: dict[str, int] = {}
+        self._callbacks: dict[str, Callable[[], None]] = {}
         self._added = asyncio.Event()
         self._alarms_changed = asyncio.Event()
 
-    def add(self, name: str, sleep: Sleep) -> None:
-        """Starts to watch a function."""
+    def add(self, name: str, sleep: Sleep, on_wake: Callable[[], None]) -> None:
+        """Watches a function until it has work, and then calls `on_wake` once."""
         if sleep.idle is None:
-            self._on_wake(name)
+            on_wake()
             return
+        self._callbacks[name] = on_wake
         self._sleepers[name], self._committed_totals[name] = sleep.idle, sleep.committed_total
         self._added.set()
         self._alarms_changed.set()
@@ -97,6 +106,7 @@ class Waker:
         """Stops watching a function, if it is watched."""
         self._sleepers.pop(name, None)
         self._committed_totals.pop(name, None)
+        self._callbacks.pop(name, None)
 
     async def run(self) -> None:
         """Watches until cancelled. While the bus is unavailable, only alarms wake functions."""
@@ -113,8 +123,8 @@ class Waker:
 
     def _wake(self, name: str, idle: Idle, reason: str) -> None:
         if self._sleepers.get(name) is idle:  # otherwise the reason belongs to an earlier sleep
+            self._callbacks[name]()
             self.remove(name)
-            self._on_wake(name)
             structlog.get_logger().info("a function wakes", action="function.woken", function=name, reason=reason)
 
     async def _ring_alarms(self) -> None:

@@ -16,6 +16,7 @@ from sixfold.release.protocol import Failed, WorkerArguments, WorkerMessage
 from sixfold.supervisor import spawn
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.plan import ProcessSpec
+from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
 from sixfold_functions.serverless.host.members import Members
@@ -69,12 +70,16 @@ class Worker:
         spec: WorkerSpec,
         slot: int,
         on_change: Callable[[], None],
+        on_load: Callable[[WorkerSpec], None],
     ) -> None:
         """Starts the worker. No other worker of its function may have the number `slot`."""
         self.spec = spec
         self.slot = slot
         self.name = f"{PREFIX}.{spec.declaration.name}.{slot}"
         self.has_been_ready = False
+        self.load: Load | None = None
+        """The last report of its running process."""
+        self._on_load = on_load
         self._pool = pool
         self._members = members
         self._on_change = on_change
@@ -201,6 +206,7 @@ class Worker:
                 while (message := await forked.channel.receive(WorkerMessage)) is not None:
                     self._on_message(message)
             code = await forked.wait()
+        self.load = None
         self._last_line = forked.output.last_line
         self._members.mark_ended(self.slot)
         with contextlib.suppress(BusError):  # the next start of a worker tries again
@@ -210,3 +216,6 @@ class Worker:
     def _on_message(self, message: WorkerMessage) -> None:
         if isinstance(message, Failed):
             self._error = message.reason[:_REASON_CHARS_MAX]
+        elif isinstance(message, Load) and self.is_running:
+            self.load = message
+            self._on_load(self.spec)

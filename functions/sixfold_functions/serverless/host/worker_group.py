@@ -6,21 +6,36 @@ import asyncio
 import itertools
 from collections.abc import Callable
 
+import structlog
+
+from sixfold.bus.base import BusError
 from sixfold.process import Process
+from sixfold.telemetry.metrics import Counters
+from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.members import Members
+from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.host.worker import Worker
-from sixfold_functions.serverless.model import FunctionStatus
+from sixfold_functions.serverless.model import FunctionStatus, Sleep
+
+_RETRY_S = 1.0
 
 
 class WorkerGroup:
     """Brings the workers of one function to its `Workload`, while `run` runs."""
 
     def __init__(
-        self, process: Process, pool: ForkServerPool, workload: Workload, host_id: str, on_change: Callable[[], None]
+        self,
+        process: Process,
+        pool: ForkServerPool,
+        waker: Waker,
+        workload: Workload,
+        sleep: Sleep | None,
+        host_id: str,
+        on_change: Callable[[], None],
     ) -> None:
-        """`on_change` is called when the result of `get_status` may have changed."""
+        """`sleep` is from the stored status. `on_change` is called when the result of `get_status` may have changed."""
         self.workload = workload
         self.workers: list[Worker] = []
         self._process = process
@@ -29,11 +44,18 @@ class WorkerGroup:
         self._on_change = on_change
         self._applied_revision = 0
         self._changed = asyncio.Event()
+        self.counters: Counters | None = None
+        """The function's metrics, from the start of a sleep until a worker reports them again."""
+        self._autoscaler = Autoscaler(process, workload.function, waker, self._changed.set)
+        if sleep is not None:
+            self._autoscaler.restore(sleep)
+        self._autoscaler.update(workload.specs)
 
     def update(self, workload: Workload) -> None:
         """Sets what should run. Without specs, all workers stop, and `run` returns."""
         if workload != self.workload:
             self.workload = workload
+            self._autoscaler.update(workload.specs)
             self._changed.set()
 
     def stop(self) -> None:
@@ -46,7 +68,10 @@ class WorkerGroup:
             for worker in [worker for worker in self.workers if worker.is_retired and worker.has_ended]:
                 await worker.close()
                 self.workers.remove(worker)
+            if not self.workers:
+                await self._prepare_autoscaler()
             self._reconcile()
+            self._update_counters()
             self._on_change()
             if not self.workload.specs and not self.workers:
                 return
@@ -60,23 +85,46 @@ class WorkerGroup:
             applied_revision=self._applied_revision,
             wanted_revision=self.workload.revision,
             workers=tuple(worker.get_status() for worker in self.workers),
+            sleep=self._autoscaler.sleep,
             problem=next(filter(None, problems), ""),
         )
 
-    def _count_wanted(self, spec: WorkerSpec) -> int:
-        return spec.declaration.workers_min or 1
+    async def _prepare_autoscaler(self) -> None:
+        try:
+            await self._autoscaler.prepare()
+        except BusError as error:
+            structlog.get_logger().warning(
+                "the bus has failed; retrying",
+                action="host.waiting",
+                function=self.workload.function,
+                reason=str(error),
+            )
+            await self._process.clock.sleep(_RETRY_S)
+            self._changed.set()
+
+    def _update_counters(self) -> None:
+        sleep = self._autoscaler.sleep
+        if sleep is not None and sleep.idle is not None:
+            self.counters = create_counters(self.workload.function, sleep.idle)
+        elif any(worker.is_running for worker in self.workers):
+            self.counters = None
+
+    def _on_load(self, spec: WorkerSpec) -> None:
+        loads = [worker.load for worker in self._list_active(spec) if worker.load is not None]
+        if loads and spec in self.workload.specs:
+            self._autoscaler.add_loads(spec, loads, is_alone=len(self.workers) == len(self.workload.specs) == 1)
 
     def _reconcile(self) -> None:
         specs = self.workload.specs
         for spec in specs:
-            self._resize(spec, self._count_wanted(spec))
+            self._resize(spec, self._autoscaler.count_wanted(spec))
         is_ready = all(worker.is_running for spec in specs for worker in self._list_active(spec))
         outdated = [worker for worker in self.workers if worker.spec not in specs]
         for worker in outdated:
             # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
             if is_ready or worker.has_ended or not worker.has_been_ready:
                 worker.retire()
-        if specs and is_ready and not outdated:
+        if specs and is_ready and not outdated and not self._autoscaler.is_waking:
             self._applied_revision = self.workload.revision
 
     def _list_active(self, spec: WorkerSpec) -> list[Worker]:
@@ -90,4 +138,5 @@ class WorkerGroup:
             # Slots are reused, so that the logs, journals and metrics of a function do not grow with its releases.
             taken = {worker.slot for worker in self.workers}
             slot = next(number for number in itertools.count() if number not in taken)
-            self.workers.append(Worker(self._process, self._pool, self._members, spec, slot, self._changed.set))
+            worker = Worker(self._process, self._pool, self._members, spec, slot, self._changed.set, self._on_load)
+            self.workers.append(worker)

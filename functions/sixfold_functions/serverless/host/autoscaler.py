@@ -1,0 +1,119 @@
+"""How many workers one function has now: none while it sleeps (`waker.py`), or what its load needs (`scaling.py`)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from sixfold import clock as clocks
+from sixfold.functions import Workers
+from sixfold.process import Process
+from sixfold.telemetry.metrics import Counters
+from sixfold.topics import TICKS
+from sixfold.worker.load import Idle, Load
+from sixfold_functions.serverless.host import waker as wakers
+from sixfold_functions.serverless.host.desired import WorkerSpec
+from sixfold_functions.serverless.host.fork_server import read_timeout_s
+from sixfold_functions.serverless.host.scaling import Scaler
+from sixfold_functions.serverless.model import Sleep
+
+IDLE_VARIABLE = "SIXFOLD_IDLE_TIMEOUT"
+"""Seconds without an event after which a released function with `workers=(0, N)` sleeps; 60 by default."""
+IDLE_S = 60.0
+
+
+class Autoscaler:
+    """The wanted number of workers for each spec of one function. `on_change` is called when it may have changed."""
+
+    def __init__(self, process: Process, name: str, waker: wakers.Waker, on_change: Callable[[], None]) -> None:
+        self.sleep: Sleep | None = None
+        """Set from the end of its last worker until the start of the next one."""
+        self._process = process
+        self._name = name
+        self._waker = waker
+        self._on_change = on_change
+        self._idle_timeout_s = read_timeout_s(os.environ, IDLE_VARIABLE, IDLE_S)
+        self._scalers: dict[WorkerSpec, Scaler] = {}
+        self._idle: Idle | None = None
+        """Set while its last worker is stopping."""
+        self.is_waking = False
+        """Whether it sleeps although it needs a worker."""
+
+    def restore(self, sleep: Sleep) -> None:
+        """Continues a sleep that an earlier process of the host has stored."""
+        self.sleep = sleep
+        self._waker.add(self._name, sleep, self._wake)
+
+    def update(self, specs: Sequence[WorkerSpec]) -> None:
+        """Sets what should run. A new revision starts with as many workers as the last one had."""
+        count = max((scaler.count for scaler in self._scalers.values()), default=1)
+        now_s = self._process.clock.monotonic()
+        self._scalers = {spec: self._scalers.get(spec) or Scaler(_get_range(spec), count, now_s) for spec in specs}
+        self._idle = None
+        if self.sleep is not None and not _is_sleep_of(self.sleep, specs):
+            self._waker.remove(self._name)
+            self._wake()
+
+    def count_wanted(self, spec: WorkerSpec) -> int:
+        return 0 if self.sleep is not None or self._idle is not None else self._scalers[spec].count
+
+    def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], *, is_alone: bool) -> None:
+        """Takes the newest loads of the workers of `spec`. `is_alone`: the function has one worker and no other spec."""
+        clock, scaler = self._process.clock, self._scalers[spec]
+        before = self.count_wanted(spec)
+        scaler.update(loads, clock.monotonic())
+        may_stop = is_alone and not spec.declaration.workers_min and scaler.count == 1
+        if may_stop and wakers.may_sleep(loads[0], self._idle_timeout_s, clocks.now_ms(clock)):
+            self._idle = loads[0].idle
+        if (count := self.count_wanted(spec)) != before:
+            structlog.get_logger().info(
+                "the load needs another number of workers", action="function.scaled", function=self._name, workers=count
+            )
+            self._on_change()
+
+    async def prepare(self) -> None:
+        """Begins or ends a sleep, if that is due. Call it while the function has no worker. Raises BusError."""
+        bus = self._process.require_bus()
+        if (idle := self._idle) is not None:
+            [spec] = self._scalers
+            sleep = await wakers.create_sleep(bus, self._name, idle, spec.version.id, spec.revision)
+            if self._idle is idle:
+                self._idle = None
+                self.restore(sleep)
+        if self.sleep is not None and self.is_waking and self._scalers:
+            await wakers.prepare_offsets(bus, self._name, self.sleep)
+            self.sleep, self.is_waking = None, False
+
+    def _wake(self) -> None:
+        self.is_waking = True
+        self._on_change()
+
+
+def create_counters(name: str, idle: Idle) -> Counters:
+    """Returns the metrics that the host reports for a sleeping function."""
+    report = idle.description
+    return Counters(
+        name,
+        is_sleeping=True,
+        topics=[topic for topic in report.topics if topic != TICKS.name],  # the ticks of others are not its lag
+        emits=report.emits,
+        tables=report.tables,
+        shared_tables=report.shared_tables,
+        windows=report.windows,
+        dead_letter_topic=report.dead_letter_topic,
+        start=report.start,
+        timeout_s=report.timeout_s,
+    )
+
+
+def _is_sleep_of(sleep: Sleep, specs: Sequence[WorkerSpec]) -> bool:
+    return [(spec.version.id, spec.revision) for spec in specs] == [(sleep.version_id, sleep.revision)]
+
+
+def _get_range(spec: WorkerSpec) -> Workers:
+    limit = spec.declaration.workers_max
+    if spec.placement.partitions is not None:
+        limit = min(limit, len(spec.placement.partitions))
+    return Workers(min(spec.declaration.workers_min, limit), max(limit, 1))
