@@ -13,6 +13,7 @@ capability = Capability(
     extra="services",
     needs_linux=True,
     security_warning="sixfold_functions.sandbox:get_functions_warning",
+    bus_checks={"released-functions": "sixfold_functions.serverless.host.checks:check_functions"},
     stores=(
         Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),

@@ -549,6 +549,9 @@ class Bus(Protocol):
     async def describe_topics(self, names: Collection[str]) -> dict[str, TopicDescription]:
         """Like `topics`, with the replicas and all settings of each topic."""
 
+    async def read_broker_setting(self, name: str) -> str | None:
+        """Returns a setting of one of Kafka's brokers; None on the embedded log, or if this user may not read it."""
+
     async def groups(self) -> list[str]:
         """Returns the sorted names of the consumer groups that this user may see."""
 

@@ -6,7 +6,7 @@ import datetime
 import enum
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -40,7 +40,7 @@ class Level(enum.Enum):
 def logs(
     ctx: typer.Context,
     names: Annotated[
-        list[str] | None, typer.Argument(help="Names of processes, or their beginnings: volume.storage.a")
+        list[str] | None, typer.Argument(help="Your functions, names of processes, or their beginnings: volume.storage.a")
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new lines; stop with Ctrl-C.")] = False,
     count: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of last lines to print.")] = 100,
@@ -78,7 +78,14 @@ def _select_logs(names: Sequence[str], directory: Path) -> dict[str, Path]:
         raise UsageError(
             f"there are no logs in {directory}; start the system with `sixfold up` or `sixfold run --detach`, or check --data-dir"
         )
-    return {name: log_paths[name] for name in control.select_names(names, list(log_paths))}
+    process_names = [process for name in names for process in _list_workers(name, log_paths) or [name]]
+    return {name: log_paths[name] for name in control.select_names(process_names, list(log_paths))}
+
+
+def _list_workers(function: str, process_names: Iterable[str]) -> list[str]:
+    """Returns the processes of a function that is released, or that `sixfold up --app` runs."""
+    pattern = re.compile(rf"released\.{re.escape(function)}\.\d+|functions\.{re.escape(function)}")
+    return list(filter(pattern.fullmatch, process_names))
 
 
 def _parse_since(text: str, clock: clocks.Clock) -> str:

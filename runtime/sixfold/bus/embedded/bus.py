@@ -111,6 +111,9 @@ class EmbeddedBus:
             for name, spec in (await self.topics(names)).items()
         }
 
+    async def read_broker_setting(self, name: str) -> str | None:
+        return None
+
     async def groups(self) -> list[str]:
         return (await self._connection.call(protocol.ListGroups(), protocol.Groups)).names
 

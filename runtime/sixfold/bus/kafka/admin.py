@@ -201,6 +201,18 @@ class TopicAdmin:
             if resource[0] == 0
         }
 
+    async def read_broker_setting(self, name: str) -> str | None:
+        """Implements `Bus.read_broker_setting`."""
+
+        async def describe(client: Any) -> Any:
+            [broker, *_] = (await client.describe_cluster())["brokers"]
+            resource = ConfigResource(ConfigResourceType.BROKER, str(broker["node_id"]), {name: None})
+            return await client.describe_configs([resource])
+
+        [response] = await self.call("reading the settings of a broker", describe)
+        [(_code, _message, _, _, entries)] = response.resources  # a rejected request has no entries
+        return next((entry[1] for entry in entries), None)
+
     async def find(self, name: str) -> TopicInfo:
         """Returns the partition count and limits of a topic, from the cache if possible. Raises UnknownTopicError."""
         cached_topic = self._cache.get(name)

@@ -109,6 +109,9 @@ class KafkaBus:
     async def describe_topics(self, names: Collection[str]) -> dict[str, TopicDescription]:
         return await self._lister.describe(names)
 
+    async def read_broker_setting(self, name: str) -> str | None:
+        return await self._admin.read_broker_setting(name)
+
     async def groups(self) -> list[str]:
         return await self._lister.list_groups()
 

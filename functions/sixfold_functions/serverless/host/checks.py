@@ -1,0 +1,48 @@
+"""The check `released-functions` of `sixfold doctor`. It reads the catalog and the status, and changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+
+from sixfold.capability import Problem
+from sixfold.process import Process
+from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE, TOPICS
+from sixfold_functions.serverless.host.desired import Workload, list_workloads
+from sixfold_functions.serverless.model import FunctionStatus
+
+GROUP_DELAY = "group.initial.rebalance.delay.ms"
+
+
+async def check_functions(process: Process) -> AsyncIterator[Problem]:
+    """Yields the problems of all released functions."""
+    bus = process.require_bus()
+    if len(await bus.topics([topic.name for topic in TOPICS])) < len(TOPICS):
+        return
+    workloads = list_workloads(await STORE.read(process))
+    for problem in find_problems(workloads, (await STATUS.read(process))[FUNCTIONS]):
+        yield problem
+    sleepers = [name for name, workload in workloads.items() if not workload.specs[0].declaration.workers_min]
+    if sleepers and (delay_ms := int(await bus.read_broker_setting(GROUP_DELAY) or 0)):
+        yield Problem(
+            f"each wake of a sleeping function such as {min(sleepers)} waits {delay_ms:,} ms for the brokers",
+            f"set {GROUP_DELAY}=0 on the brokers, or keep one worker with workers=(1, …)",
+            is_warning=True,
+        )
+
+
+def find_problems(workloads: Mapping[str, Workload], statuses: Mapping[str, FunctionStatus]) -> Iterator[Problem]:
+    """Finds the functions that the host cannot run, and those that no host has taken up."""
+    unattended = []
+    for name, workload in sorted(workloads.items()):
+        status = statuses.get(name)
+        if status is None or status.wanted_revision != workload.revision:
+            unattended.append(name)
+        elif status.problem:
+            fix = f"see `sixfold logs {name}`; release a fix, or run `sixfold rollback {workload.application}`"
+            yield Problem(f"{name}: {status.problem}", fix)
+    if unattended:
+        yield Problem(
+            f"the host has not taken up {len(unattended)} released functions, such as {unattended[0]}",
+            "start it with `sixfold up` or `sixfold start serverless.host`, or see `sixfold logs serverless.host`",
+            is_warning=True,
+        )
