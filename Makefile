@@ -59,7 +59,7 @@ lock: $(TEST_STAMP) ## Upgrade the locked versions (UPGRADE= changes only what p
 release: $(DEMO_STAMP) ## Build the wheel, the sdist and the SBOM of the last commit into dist/; always the same bytes
 	@$(BIN)/python packaging/release.py dist
 
-demo: $(DEMO_STAMP) ## Show a function, a deployment, a database failover and KMS at work (BUS=embedded, kafka or compose)
+demo: $(DEMO_STAMP) ## Show a function, a release, a deployment, a database failover and KMS at work (BUS=embedded, kafka or compose)
 	@PYTHON=$(BIN)/python examples/demo.sh $(BUS)
 
 test: $(TEST_STAMP) lint types imports ## Check style, types and layers, then run the quick tests

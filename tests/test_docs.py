@@ -114,13 +114,11 @@ def test_the_map_of_the_framework_names_code_that_exists() -> None:
             assert re.search(rf"^{name}\b|\b(?:class|def) {name}\b", text, re.MULTILINE), f"{link} has no {name}"
 
 
-def test_the_appspecs_in_the_documentation_are_valid_and_those_of_the_example() -> None:
+def test_the_appspecs_in_the_documentation_are_valid() -> None:
     """An agent would accept them."""
     blocks = Page(ROOT / "docs/services/deployments.md").blocks
     for block in blocks:
         assert block.kind != "yaml" or appspec.parse(block.text.encode()).hooks
-    example = ROOT / "examples" / "09-deployed-function"
-    assert {(example / name).read_text() for name in ("appspec.yml", "start.sh")} <= {block.text for block in blocks}
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: str(cls.__event__.type))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import secrets
 import shlex
@@ -13,18 +14,21 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from examples.demo import programs, system
-from examples.demo.system import CLOCK, Shell
+from examples.demo.system import CLOCK, Shell, StepError, deadline
 
 from sixfold.bus import TopicPartition, open_bus
 from sixfold.cli import output
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.types.pipeline import PipelineProgressed
+from sixfold_functions.git.storage import command as git_command
 
 E = TypeVar("E", bound=Event)
 ROOT = Path(__file__).parents[2]
 APP = ROOT / "examples" / "demo" / "shop.py"
 SILENCE_S_MAX = 4.0
 FETCH_TIMEOUT_S = 1800.0
+_AUTHOR = ("-c", "user.name=Sixfold demo", "-c", "user.email=demo@example.com")
 
 
 class SkipError(Exception):
@@ -37,11 +41,10 @@ class Demo:
     def __init__(self, data_dir: Path, bus_url: str) -> None:
         # Kafka keeps the data of earlier runs, so each run there needs its own names.
         self.suffix = f"-{secrets.token_hex(3)}" if bus_url.startswith("kafka://") else ""
-        self.repository_name = f"web-service{self.suffix}"
-        self.shell = Shell(data_dir, bus_url, data_dir / self.repository_name)
+        self.shell = Shell(data_dir, bus_url, data_dir / f"web-service{self.suffix}")
         self.owns_data_dir = False
         self.commit = ""
-        """The commit that was pushed."""
+        """The commit of the web service that was pushed."""
         self._printed_s = CLOCK.monotonic()
         self._waiting_for = ""
         self._searches: dict[str, asyncio.Task[programs.Program]] = {}
@@ -66,6 +69,42 @@ class Demo:
         """Prints and runs `sixfold ARGUMENTS`. Returns the command's JSON output. Raises StepError."""
         self.log(f"$ sixfold {shlex.join(arguments)}")
         return await self.shell.call(*arguments, stdin=stdin)
+
+    async def create_repository(self, directory: Path) -> None:
+        """Makes `directory` the working copy of a new repository with its name. Raises SkipError without git."""
+        try:
+            git_command.version()
+        except git_command.GitMissingError as error:
+            raise SkipError(str(error)) from None
+        await self.shell.run("git", "init", "--quiet", "--initial-branch", "main", str(directory))
+        await self.sixfold("git", "create", directory.name)
+        await self.shell.call("git", "setup", str(directory), "--remote", directory.name)
+
+    async def push(self, directory: Path, subject: str) -> str:
+        """Commits and pushes all files of a working copy. Returns the commit. Raises StepError."""
+        git = dataclasses.replace(self.shell, repository=directory).git
+        await git("add", "--all")
+        await git(*_AUTHOR, "commit", "--quiet", "--message", subject)
+        commit = (await git("rev-parse", "HEAD")).strip()
+        self.log("$ git push sixfold main")
+        await git("push", "--quiet", "sixfold", "main")
+        remote_commit = (await git("ls-remote", "sixfold", "refs/heads/main")).partition("\t")[0]
+        if remote_commit != commit:
+            raise StepError(f"expected the branch main at {commit}, found {remote_commit or 'no such branch'}")
+        return commit
+
+    async def wait_for_pipeline(self, commit: str) -> str:
+        """Prints the stages of the pipeline that `commit` has started. Returns why it failed; empty if it succeeded."""
+        async with self.subscribe(PipelineProgressed) as events, deadline("the pipeline to finish"):
+            while True:
+                event = await anext(events)
+                if event.origin is None or event.origin.commit != commit:
+                    continue
+                if event.action or event.status == "InProgress":
+                    continue
+                if not event.stage:
+                    return "" if event.status == "Succeeded" else event.reason or event.status
+                self.log(f"stage {event.stage}: {event.status}")
 
     async def pause(self) -> None:
         """Waits between two polls. Raises StepError if a background command has exited."""

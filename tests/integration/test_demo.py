@@ -155,12 +155,15 @@ async def test_every_step_passes_and_the_last_line_opens_the_dashboard(machine: 
     if run.skipped:
         missing("; ".join(run.result(step) for step in run.skipped))
     assert '{"product": "cocoa", "revenue_cents": 1600}' in run.output
+    assert "no event was lost" in run.result(steps.CANARY)
     assert "requests during the release, none failed" in run.result(steps.RELEASE)
     assert re.search(r"after [\d.]+ s; it has all [\d,]+ acknowledged rows", run.result(steps.FAILOVER))
     async with machine.open_dashboard(run.last_line) as dashboard:
         await wait_for_text(dashboard, "functions", "add-revenue")
         await wait_for_text(dashboard, "functions?name=add-revenue&tab=state", "1600")
         await wait_for_text(dashboard, "dead-letters", "juice has no price")
+        await wait_for_text(dashboard, "releases?name=greeter", "1 of version 1")
+        await wait_for_text(dashboard, "functions?name=greet", "Released as version 1")
         await wait_for_text(dashboard, "deployments", "web-service")
         await wait_for_text(dashboard, "databases", "shop")
     await machine.assert_no_process_is_left()
@@ -171,10 +174,11 @@ async def test_steps_whose_programs_are_missing_are_skipped_and_the_others_run(m
     machine.remove_programs("git", "apt-get", "bwrap", "mariadb")
     run = await machine.run()
     assert run.exit_code == 0, run.output
-    assert run.skipped == [steps.SANDBOX, steps.PUSH, steps.PIPELINE, steps.RELEASE, steps.FAILOVER]
+    with_git = (steps.FUNCTION_PUSH, steps.CANARY, steps.PUSH, steps.PIPELINE, steps.RELEASE)
+    assert run.skipped == [steps.SANDBOX, *with_git, steps.FAILOVER]
     assert "install the package bubblewrap" in run.result(steps.SANDBOX)
     assert "install git" in run.result(steps.PUSH)
-    assert run.result(steps.PIPELINE) == "skipped: needs step 4, which was skipped"
+    assert run.result(steps.PIPELINE) == "skipped: needs step 6, which was skipped"
     assert "Install MariaDB" in run.result(steps.FAILOVER)
     assert " up --dashboard" in run.last_line
     await machine.assert_no_process_is_left()
@@ -194,7 +198,7 @@ async def test_only_the_function_runs_on_macos_and_a_skip_fails_in_ci(machine: M
 
 @pytest.mark.slow
 async def test_a_failed_step_reports_its_cause_and_stops_the_deployed_services(machine: Machine, git: None) -> None:
-    """Also without a sandbox, which the pipeline does not need."""
+    """Also without a sandbox, which the release and the pipeline do not need."""
     machine.remove_programs("apt-get", "bwrap")
     checkout = Checkout(machine.source)
     checkout.break_script("validate.sh", "i-2", 7)
@@ -211,7 +215,7 @@ async def test_a_failed_step_reports_its_cause_and_stops_the_deployed_services(m
 
 @pytest.mark.slow
 async def test_ctrl_c_stops_every_process_even_if_it_is_pressed_twice(machine: Machine) -> None:
-    run = await machine.run(ctrl_c_at=(steps.PUSH.title, "Stopping all processes"))
+    run = await machine.run(ctrl_c_at=(steps.FUNCTION_PUSH.title, "Stopping all processes"))
     assert (run.exit_code, run.last_line) == (130, "stopped by SIGINT")
     await machine.assert_no_process_is_left(deadline_s=10)
 

@@ -13,38 +13,20 @@ import httpx
 from examples.demo.context import ROOT, Demo, SkipError
 from examples.demo.system import CLOCK, StepError, deadline
 
-from sixfold_events.types.pipeline import PipelineProgressed
 from sixfold_functions import sandbox
-from sixfold_functions.git.storage import command as git_command
 
 SERVICE = Path("examples") / "05-web-service"
 INSTANCES = ("i-1", "i-2", "i-3")
 BALANCER = "web"
 CLIENTS = 4
-_AUTHOR = ("-c", "user.name=Sixfold demo", "-c", "user.email=demo@example.com")
 
 
 async def push(demo: Demo) -> str:
     """Creates a repository with the web service and pipeline.yaml, and pushes it."""
-    try:
-        git_command.version()
-    except git_command.GitMissingError as error:
-        raise SkipError(str(error)) from None
-    shell = demo.shell
-    shutil.copytree(ROOT / SERVICE, shell.repository / SERVICE)
-    shutil.copy(ROOT / "pipeline.yaml", shell.repository)
-    await shell.git("init", "--quiet", "--initial-branch", "main")
-    await shell.git("add", "--all")
-    await shell.git(*_AUTHOR, "commit", "--quiet", "--message", "Add a web service and its pipeline")
-    demo.commit = (await shell.git("rev-parse", "HEAD")).strip()
-
-    await demo.sixfold("git", "create", demo.repository_name)
-    await shell.call("git", "setup", str(shell.repository), "--remote", demo.repository_name)
-    demo.log("$ git push sixfold main")
-    await shell.git("push", "--quiet", "sixfold", "main")
-    remote_commit = (await shell.git("ls-remote", "sixfold", "refs/heads/main")).partition("\t")[0]
-    if remote_commit != demo.commit:
-        raise StepError(f"expected the branch main at {demo.commit}, found {remote_commit or 'no such branch'}")
+    shutil.copytree(ROOT / SERVICE, demo.shell.repository / SERVICE)
+    shutil.copy(ROOT / "pipeline.yaml", demo.shell.repository)
+    await demo.create_repository(demo.shell.repository)
+    demo.commit = await demo.push(demo.shell.repository, "Add a web service and its pipeline")
     return f"main is at {demo.commit[:12]}"
 
 
@@ -57,18 +39,8 @@ async def run_pipeline(demo: Demo) -> str:
         and not shutil.which("python3", path="/usr/local/bin:/usr/bin:/bin")
     ):
         raise SkipError("the build needs a sandbox or a system-wide Python; install the package bubblewrap or python3")
-    async with demo.subscribe(PipelineProgressed) as events, deadline("the pipeline to finish"):
-        async for event in events:
-            if event.origin is None or event.origin.repository != demo.repository_name:
-                continue
-            if event.action or event.status == "InProgress":
-                continue
-            if event.stage:
-                demo.log(f"stage {event.stage}: {event.status}")
-            elif event.status == "Succeeded":
-                break
-            else:
-                raise StepError(f"the pipeline failed: {event.reason or event.status}")
+    if failure := await demo.wait_for_pipeline(demo.commit):
+        raise StepError(f"the pipeline failed: {failure}")
     for instance in INSTANCES:
         revision = await _revision_on(demo, instance)
         if revision != demo.commit:

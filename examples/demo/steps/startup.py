@@ -29,7 +29,7 @@ async def set_up_sandbox(demo: Demo) -> str:
         os.environ["PATH"] = os.pathsep.join([os.path.dirname(bubblewrap.path), os.environ.get("PATH", os.defpath)])
     if reason := await asyncio.to_thread(sandbox.unavailable_reason):
         raise SkipError(f"builds run without a sandbox: {reason}")
-    return "bubblewrap isolates builds and deployment scripts"
+    return "bubblewrap isolates builds, deployment scripts and released functions"
 
 
 async def start_system(demo: Demo) -> str:

@@ -195,9 +195,11 @@ async def _render_canary(view: View, catalog: Catalog, release: Release) -> list
         Tile(f"Partition {number}", canary, "busy") if number in selected else Tile(f"Partition {number}", stable)
         for number in view.limit(range(count), PARTITIONS_MAX, f"of {count:,} partitions")
     ]
-    left_s = round((release.canary_ends_at_ms or 0) / 1000 - view.process.clock.now())
-    time_left = f"{left_s} s" if left_s < 120 else blocks.duration(left_s)
-    outlook = f"It takes over in {time_left}, unless it does worse." if left_s > 0 else "Its time is over."
+    outlook = "Its workers are starting."
+    if release.canary_ends_at_ms is not None:
+        left_s = max(0, round(release.canary_ends_at_ms / 1000 - view.process.clock.now()))
+        time_left = f"{left_s} s" if left_s < 120 else blocks.duration(left_s)
+        outlook = f"It takes over in {time_left}, unless it does worse."
     return [blocks.Grid(f"Canary: {canary} has {len(selected)} of {count} partitions", tiles, outlook)]
 
 

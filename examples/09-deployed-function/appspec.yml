@@ -1,6 +1,0 @@
-version: 0.0
-os: linux
-hooks:
-  ApplicationStart:
-    - location: start.sh
-      timeout: 120
