@@ -35,7 +35,6 @@ FUNCTIONS_MAX = 200
 REPORT_BYTES_MAX = 8 << 20
 _PROBLEM_CHARS_MAX = 2000
 _NAME = re.compile(r"[A-Za-z0-9][\w.-]{0,199}", re.ASCII)
-_MISSING_MODULE = "ModuleNotFoundError: No module named"
 
 OnResult = Callable[[CheckResult], Awaitable[None]]
 
@@ -70,11 +69,16 @@ async def check(
 
     stage = "dependencies"
     try:
-        candidate, detail = await _lock(process, candidate, live)
-        installed = await installation.install(process, candidate)
+        detail = "as locked"
+        if not candidate.declarations:
+            candidate, detail = await installation.lock_dependencies(process, candidate, live)
+        await installation.install(process, candidate)
         await add(stage, detail=detail)
         stage = "code"
-        reports = await _run_in_sandbox(process, candidate, installed, await _build_request(process, candidate, live))
+        reports = await _run_in_sandbox(process, candidate, live)
+        if reports[0].needs_services:  # for encrypted fields, which only the import shows
+            candidate, _ = await installation.lock_dependencies(process, candidate, live, ["services"])
+            reports = await _run_in_sandbox(process, candidate, live)
     except errors.SixfoldError as error:
         errors.raise_if_transient(error)
         await add(stage, [str(error)])
@@ -94,13 +98,6 @@ async def check(
         declarations=tuple(msgspec.convert(info, Declaration, from_attributes=True) for info in code.functions),
     )
     return Checked(version, tuple(results))
-
-
-async def _lock(process: Process, candidate: Version, live: Version | None) -> tuple[Version, str]:
-    if candidate.declarations:
-        return candidate, "as locked"
-    digest, detail = await installation.lock_dependencies(process, candidate, live)
-    return msgspec.structs.replace(candidate, code=msgspec.structs.replace(candidate.code, lock_digest=digest)), detail
 
 
 async def _build_request(process: Process, candidate: Version, live: Version | None) -> Request:
@@ -128,10 +125,10 @@ async def _read_manifest(process: Process, version: Version | None) -> Manifest:
     return msgspec.json.decode(data, type=Manifest)
 
 
-async def _run_in_sandbox(
-    process: Process, version: Version, installed: installation.Installation, request: Request
-) -> list[Report]:
+async def _run_in_sandbox(process: Process, version: Version, live: Version | None) -> list[Report]:
     """Returns the reports in the order of `protocol.NAMES`. If there are fewer, the last one has a problem."""
+    installed = await installation.install(process, version)
+    request = await _build_request(process, version, live)
     async with open_launch(process, version, installed, is_temporary=True) as launch:
         with tempfile.TemporaryFile() as request_file, tempfile.TemporaryFile() as report_file:
             request_file.write(msgspec.json.encode(request))
@@ -146,7 +143,9 @@ async def _run_in_sandbox(
                 pass_fds=[report_file.fileno()],
             )
             report_file.seek(0)
-            lines = report_file.read(REPORT_BYTES_MAX).splitlines()
+            data = report_file.read(REPORT_BYTES_MAX)
+    code_prefix = f"{installed.code_dir}/"  # the user knows only the rest of a path
+    lines = data.replace(msgspec.json.encode(code_prefix)[1:-1], b"").splitlines()
     reports = []
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         for line in lines[: len(protocol.NAMES)]:
@@ -154,28 +153,9 @@ async def _run_in_sandbox(
     if len(reports) < len(protocol.NAMES) and not (reports and reports[-1].problems):
         code = outcome.exit_code
         ending = "its time limit" if code is None else sandbox.describe_exit(code, sandboxed=launch.is_sandboxed)
-        output = logs.hide_secrets(outcome.output[-1000:], launch.environment)
+        output = logs.hide_secrets(outcome.output.replace(code_prefix, ""), launch.environment)[-1000:]
         reports.append(Report(problems=(f"the process has ended with {ending}" + (output and f": {output}"),)))
-    return [
-        msgspec.structs.replace(
-            report,
-            problems=tuple(_reword(text, installed) for text in report.problems),
-            functions=tuple(
-                msgspec.structs.replace(info, position=_reword(info.position, installed)) for info in report.functions
-            ),
-        )
-        for report in reports
-    ]
-
-
-def _reword(problem: str, installed: installation.Installation) -> str:
-    """Returns `problem` with the paths that the user knows."""
-    problem = problem.replace(f"{installed.code_dir}/", "")
-    if _MISSING_MODULE in problem:
-        problem += (
-            "; released code has only its own dependencies, so name the package in requirements.txt or pyproject.toml"
-        )
-    return problem
+    return reports
 
 
 async def _check_names(process: Process, version: Version, functions: Sequence[FunctionInfo]) -> list[str]:

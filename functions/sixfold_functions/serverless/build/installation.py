@@ -18,10 +18,11 @@ import os
 import sys
 import sysconfig
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from packaging.utils import canonicalize_name
 
 from sixfold import platform
@@ -86,19 +87,23 @@ async def install(process: Process, version: Version) -> Installation:
     return Installation(code_dir, python, {"PYTHONDONTWRITEBYTECODE": "1"}, (*directories, *sorted(outside)))
 
 
-async def lock_dependencies(process: Process, version: Version, live: Version | None) -> tuple[str, str]:
-    """Resolves and stores the dependencies of `version`. Raises the errors of `install`.
+async def lock_dependencies(
+    process: Process, version: Version, live: Version | None, extras: Collection[str] = ()
+) -> tuple[Version, str]:
+    """Resolves and stores the dependencies of `version`, which also gets these `extras` of Sixfold.
 
-    Returns the digest of the lock, which is empty if there are none, and a summary for people.
+    Returns the version with its lock, and a summary for people. Raises the errors of `install`.
     """
     code_dir = await _unpack(process, version)
     declared = await asyncio.to_thread(requirements.read, code_dir)
+    declared.extras.update(extras)
     previous = await read_lock(process, live) if live else Lock()
     async with _open_scratch(process) as scratch:
         lock = await Installer(process.data_dir.resolve(), code_dir, scratch, declared).resolve(previous)
     digest = await process.objects.put(build_owner(version.application_id), lock.encode()) if any(lock) else ""
     count = f"{len(lock.lines) or 'no'} package{'' if len(lock.lines) == 1 else 's'}"
-    return digest, f"{count} from {declared.source}" if declared.source else count
+    locked = msgspec.structs.replace(version, code=msgspec.structs.replace(version.code, lock_digest=digest))
+    return locked, f"{count} from {declared.source}" if declared.source else count
 
 
 async def read_lock(process: Process, version: Version) -> Lock:

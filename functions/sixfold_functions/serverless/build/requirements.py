@@ -37,6 +37,7 @@ _PROJECT_ITSELF = re.compile(r"\./?(?:\[(.*)\])?")
 _SIXFOLD_WHEEL = re.compile(r"(?:\S*/)?sixfold-[^/\s]+\.whl(\[.*\])?")
 _HASH = re.compile(r"\s+--hash[=\s]+(\S+)")
 _COMMENT = re.compile(r"(^|\s)#.*")
+_LOCAL_LINKS = re.compile(r"(-f|--find-links)[\s=]*([^:\s=][^:]*)")
 _INDEX_OPTION = re.compile(
     r"(-i|-f|--(index-url|extra-index-url|no-index|find-links|trusted-host|pre|no-binary|only-binary))\b.*"
 )
@@ -162,6 +163,9 @@ class _Reader:
                 included = os.path.normpath(os.path.join(os.path.dirname(name), include[2]))
                 if included not in self.names:
                     self.read_requirements(included, is_constraint=include[1] in ("-c", "--constraint"))
+            elif links := _LOCAL_LINKS.fullmatch(line):
+                path = (self._directory / name).parent / links[2]
+                self.requirements.options.append(f"--find-links {Path(os.path.normpath(path)).as_uri()}")
             elif _INDEX_OPTION.fullmatch(line):
                 self.requirements.options.append(line)
             elif itself := _PROJECT_ITSELF.fullmatch(line):

@@ -22,6 +22,8 @@ from sixfold.release.checks.protocol import PROBLEMS_MAX, Report, Request
 from sixfold.telemetry import logs
 from sixfold_events import EventDefinitionError
 
+_MISSING_PACKAGE = "; released code has only the packages in its requirements.txt or pyproject.toml"
+
 
 class Reporter:
     """Writes the reports. Ends the process if a check exceeds its time limit."""
@@ -54,7 +56,8 @@ class Reporter:
         try:
             yield
         except (errors.SixfoldError, EventDefinitionError) as error:
-            self.write(Report(problems=(str(error),)))
+            advice = _MISSING_PACKAGE if isinstance(error.__cause__, ModuleNotFoundError) else ""
+            self.write(Report(problems=(f"{error}{advice}",)))
         except Exception as error:
             problem = f"{activity} has failed: {type(error).__name__}: {error}"
             self.write(Report(problems=(add_position(problem, tracebacks.locate_user_code(error)),)))
@@ -80,12 +83,12 @@ def main() -> None:
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     logs.to_terminal()
     reporter = Reporter(os.fdopen(int(sys.argv[1]), "wb"))
-    checks = None
+    report = None
     with reporter.guard("the import", request.import_timeout_s):
-        imported = Checks(request)
-        reporter.write(imported.check_code())
-        checks = imported
-    if checks is not None:
+        checks = Checks(request)
+        report = checks.check_code()
+        reporter.write(report)
+    if report is not None and not report.problems:
         asyncio.run(_check_with_bus(checks, reporter, request.timeout_s))
     os._exit(0)  # the code may have started threads
 

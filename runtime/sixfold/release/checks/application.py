@@ -48,10 +48,9 @@ class Checks:
                 f"{self._request.entry_point}: contains no function that consumes events; decorate one with "
                 "@function(on=…)"
             )
-        if encryption.has_encrypted_fields(usage.cls for usage in self._usages) and not extras.is_installed("services"):
-            raise errors.UsageError(
-                "encrypted fields need the client of KMS; add the line sixfold[services] to the project's requirements"
-            )
+        classes = [cls for function in self._functions for cls in (*function.on, *function.emits, *function.replies)]
+        if encryption.has_encrypted_fields(classes) and not extras.is_installed("services"):
+            return Report(problems=("encrypted fields need the extra `services`",), needs_services=True)
         detail = _count(len(self._consumers), "function")
         if idle := [function.name for function in self._functions if function not in self._consumers]:
             detail += f"; not started, because they consume no events: {', '.join(idle)}"

@@ -104,7 +104,9 @@ async def _read_announced(bus: Bus) -> list[SchemaAnnounced]:
     announced: list[Any] = []
     if await bus.topics([topics.SCHEMAS.name]):
         await reader.read_once(bus, TypeRegistry([SchemaAnnounced]), topics.SCHEMAS.name, announced.append)
-    return announced
+    # Each process announces its schemas again, and the last time counts.
+    last_indexes = {(event.event_type, event.guid): index for index, event in enumerate(announced)}
+    return [announced[index] for index in sorted(last_indexes.values())]
 
 
 async def _compare_announced(bus: Bus, usage: Usage, history: Sequence[SchemaAnnounced]) -> AsyncIterator[str]:

@@ -63,3 +63,5 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     functions: tuple[FunctionInfo, ...] = ()
     """Set by the check `code`, as is `manifest`."""
     manifest: Manifest = Manifest()
+    needs_services: bool = False
+    """Whether the checks must be repeated with the extra `services`."""
