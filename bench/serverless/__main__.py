@@ -20,10 +20,10 @@ from bench.broker import Broker, create_directory
 from bench.runtime import scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
+from bench.serverless import releases
 
 ROUNDS = 7
-VIOLATIONS = ("lost", "out_of_order", "wrong_totals", "dead_letters_left")
-PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = ()
+PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = (releases.measure,)
 """Each measures those of its results that the scale wants, and starts the broker if it needs it."""
 
 
@@ -47,7 +47,7 @@ def main() -> int:
     outcome.details |= {"python": platform.python_version(), "rounds": size.rounds, "share": size.share}
     outcome.details["cores"] = os.cpu_count()
     print(json.dumps(outcome.report()))
-    return int(any(outcome.values.get(name) for name in VIOLATIONS))
+    return int(any(outcome.values.get(name) for name in releases.VIOLATIONS))
 
 
 if __name__ == "__main__":

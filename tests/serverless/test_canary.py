@@ -1,0 +1,123 @@
+"""The plan of a canary, the sums of its reports, and the redrive of its dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+from tests.serverless import hosts
+from tests.support import buses, naming
+from tests.support.records import create_topic, publish_numbers, read_values
+
+from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
+from sixfold.catalog import load_catalog
+from sixfold.process import Process
+from sixfold.telemetry.metrics import STUCK_RUNS
+from sixfold.worker.dead_letters import create_placeholder, to_dead_letter
+from sixfold.worker.settings import WorkerSettings
+from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
+from sixfold_functions.serverless.canary.dead_letters import redrive
+from sixfold_functions.serverless.canary.planning import CanaryError, Traffic, plan_canary, rank_numbers
+from sixfold_functions.serverless.canary.reports import Reports
+from sixfold_functions.serverless.catalog import STORE, VERSIONS, format_key
+from sixfold_functions.serverless.model import Code, Configuration, Declaration, Version
+
+
+@pytest.fixture
+async def process(
+    bus: Bus, bus_location: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Process]:
+    hosts.rename_topics(names(""), monkeypatch.setattr)
+    registry = load_catalog(only=["serverless"]).events_only.registry
+    process = Process(name="test", data_dir=bus_location.data_dir, registry=registry, bus=bus)
+    yield process
+    await process.resources.close()
+
+
+def create_version(number: int, *declarations: Declaration) -> Version:
+    return Version(
+        id=f"id-{number}",
+        application="shop",
+        application_id="shop",
+        number=number,
+        code=Code(digest="", size_bytes=0, entry_point="app.py"),
+        configuration=Configuration(),
+        declarations=declarations,
+        created_at_ms=0,
+    )
+
+
+async def declare(bus: Bus, name: str, topic: str) -> Declaration:
+    return Declaration(name=name, topics=(topic,), dead_letter_topic=await create_topic(bus, f"{name}.dlq"))
+
+
+def create_letter(declaration: Declaration, version: Version, value: bytes = b"") -> NewRecord:
+    function = create_placeholder(declaration.name, declaration.topics, None)
+    record = Record(declaration.topics[0], 0, 0, 0, b"key", value, ())
+    return to_dead_letter(function, record, 1, ValueError(), settings=WorkerSettings(version=version.id))
+
+
+async def test_a_canary_gets_a_partition_with_traffic_and_stops_where_dead_letters_are_unusual(
+    process: Process, bus: Bus, names: naming.Names
+) -> None:
+    topic = await create_topic(bus, names("orders"), 4)
+    await publish_numbers(bus, topic, 0, 3, partition=2)
+    functions = clean, strict = [await declare(bus, names(name), topic) for name in ("clean", "strict")]
+    stable, failed, candidate = (create_version(number, *functions) for number in (1, 2, 3))
+    await STORE.write(process, VERSIONS.put(format_key("shop", 2), failed))
+    await bus.publish([create_letter(clean, failed), create_letter(strict, stable)])
+    canary = await plan_canary(process, stable, candidate, 1)
+    assert (canary.number, canary.weight, canary.partitions) == (3, 0.25, (2,))
+    assert canary.stops_at_dead_letter == (clean.name,)
+
+    with pytest.raises(CanaryError, match="1 to 3 of the 4 partitions, found 4"):
+        await plan_canary(process, stable, candidate, 4)
+    with pytest.raises(CanaryError, match=r"reads refunds.*without a canary"):
+        await plan_canary(
+            process, stable, create_version(3, Declaration(name=clean.name, topics=(topic, "refunds"))), 1
+        )
+    with pytest.raises(CanaryError, match="none of the new version's functions"):
+        await plan_canary(process, stable, create_version(3, Declaration(name="other", topics=(topic,))), 1)
+
+
+def test_the_best_partition_serves_most_functions_and_has_typical_traffic() -> None:
+    traffic = {TopicPartition("a", number): Traffic(count, count) for number, count in enumerate([900, 0, 1, 30, 40])}
+    assert rank_numbers([["a"]], traffic) == [3, 4, 2, 0, 1]
+    assert rank_numbers([["a"], ["b"]], {**traffic, TopicPartition("b", 0): Traffic(0, 0)})[0] == 0
+
+
+async def test_only_the_dead_letters_of_the_version_are_redriven_and_only_once(
+    process: Process, bus: Bus, names: naming.Names
+) -> None:
+    function = await declare(bus, names("count"), await create_topic(bus, names("orders"), 4))
+    stable, failed = create_version(1, function), create_version(2, function)
+    letters = [(failed, b"first"), (stable, b"old"), (failed, b"second")]
+    await bus.publish([create_letter(function, version, value) for version, value in letters])
+    assert [await redrive(process, failed) for _ in range(2)] == [2, 2]
+    assert await read_values(bus, f"{function.name}.retry") == [b"first", b"second"]
+
+
+def create_report(pid: int, priority: int, version: str = "old", **counters: Any) -> ProcessMetricsReported:
+    return ProcessMetricsReported(
+        process="released.count.0",
+        pid=pid,
+        started_at_ms=pid,
+        reported_at_ms=0,
+        functions=[FunctionReport(function="count", **counters)],
+        counts=[CountReport(metric=STUCK_RUNS.name, labels={"function": "count"}, count=int(version == "new"))],
+        released_version=version,
+        priority=priority,
+    )
+
+
+def test_the_counters_of_a_killed_worker_count_but_its_gauges_do_not() -> None:
+    reports = Reports({"old", "new"})
+    reports.add(create_report(1, 1, records=1000))
+    reports.add(create_report(2, 2, records=5))
+    reports.add(create_report(2, 2, records=20, running=1))
+    reports.add(create_report(3, 2, records=3))
+    reports.add(create_report(4, 2, "new", records=7))
+    during, recent = reports.summarize("count", "old", 2), reports.summarize("count", "old")
+    assert (during.records, during.running, recent.records) == (23, 0, 1023)
+    assert reports.summarize("count", "new", 2).first_failures == 1, "a stuck run is a failure"

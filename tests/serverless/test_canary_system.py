@@ -1,0 +1,140 @@
+"""Canaries of real workers: the verdict on each kind of bad version, and releases under load with `kill -9`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import re
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from bench.serverless import ledger_checker, releases
+from bench.serverless.ledger import Entry, Posted
+from tests.serverless.hosts import Host
+from tests.support import naming, waiting
+from tests.support.records import create_topic
+
+from sixfold import clock as clocks
+from sixfold.bus.base import Bus, NewRecord
+from sixfold_functions.serverless.canary.watch import Verdict, watch
+from sixfold_functions.serverless.model import Canary, Comparison, Declaration
+
+SOURCE = """
+import asyncio, os
+from sixfold import Context, Event, PermanentError, function
+
+class Placed(Event, topic="{topic}", format="json"):
+    pass
+
+@function(name="{function}", on=Placed)
+async def count(order: Placed, ctx: Context) -> None:
+    {statement}
+"""
+embedded_only = pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
+
+
+@contextlib.asynccontextmanager
+async def publishing(bus: Bus, topic: str, partitions: range) -> AsyncIterator[None]:
+    async def publish() -> None:
+        while True:
+            await bus.publish([NewRecord(topic, b"{}", partition=number) for number in partitions])
+            await asyncio.sleep(0.02)
+
+    task = asyncio.create_task(publish())
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def run_canary(
+    host: Host, names: naming.Names, statement: str, *, partitions: int = 3, first_used: int = 0, canary_s: int = 100
+) -> Verdict:
+    """Returns the verdict on a version whose handler is `statement`. It gets partition 0."""
+    bus, function = host.process.require_bus(), names("count")
+    topic = await create_topic(bus, names("orders"), partitions)
+    declarations = [Declaration(name=function, topics=(topic,))]
+    stable, candidate = [
+        await host.publish_version(SOURCE.format(topic=topic, function=function, statement=body), declarations)
+        for body in ("pass", statement)
+    ]
+
+    async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
+        assert [comparison.function for comparison in comparisons] == [function]
+
+    async with publishing(bus, topic, range(first_used, partitions)):
+        await host.release(stable)
+        await waiting.eventually(lambda: has_handled(bus, function, 100), "the old version has a past")
+        started_at_ms = clocks.now_ms(host.process.clock)
+        await host.move_alias(
+            stable, Canary(number=candidate.number, weight=0.3, partitions=(0,), stops_at_dead_letter=(function,))
+        )
+        ends_at_ms = started_at_ms + canary_s * 1000
+        return await watch(
+            host.process, "shop", started_at_ms=started_at_ms, ends_at_ms=ends_at_ms, on_progress=on_progress
+        )
+
+
+async def has_handled(bus: Bus, function: str, count: int) -> bool:
+    return sum((await bus.committed(function)).values()) >= count
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("statement", "partitions", "reason"),
+    [
+        ("raise PermanentError('a bug')", 3, "would become a dead letter: PermanentError: a bug"),
+        ("raise KeyError('a bug')", 3, "keeps failing|events failed"),
+        ("os._exit(3)", 3, "crashed 3 times"),
+        ("await asyncio.sleep(0.2)", 3, "each takes"),
+        ("await asyncio.sleep(0.2)", 1, "each takes"),
+        ("await asyncio.sleep(1000)", 3, "no event was finished|events failed"),
+    ],
+)
+async def test_a_worse_canary_fails(
+    host: Host, names: naming.Names, statement: str, partitions: int, reason: str
+) -> None:
+    assert re.search(reason, (await run_canary(host, names, statement, partitions=partitions)).reason)
+
+
+@pytest.mark.slow
+@embedded_only
+async def test_a_canary_without_events_passes_and_the_comparison_shows_it(host: Host, names: naming.Names) -> None:
+    verdict = await run_canary(host, names, "os._exit(3)", first_used=1, canary_s=2)
+    assert (verdict.reason, verdict.comparisons[0].canary.records) == ("", 0)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+async def test_releases_and_rollbacks_under_load_and_kills_lose_nothing_and_keep_the_order(tmp_path: Path) -> None:
+    outcome = await releases.run_releases(tmp_path, "embedded:", releases.plan_steps(3, 4, random.Random(1)), 1)
+    assert [outcome.values[name] for name in releases.VIOLATIONS] == [0, 0, 0, 0]
+    assert outcome.details["redriven"] > 0
+    assert len(outcome.details["kills"]) == len(releases.TARGETS)
+
+
+@pytest.mark.parametrize(
+    ("handled", "redriven", "violations"),
+    [
+        ([(0, 1), (1, 2), (2, 3)], (), {}),
+        ([(0, 1), (2, 2)], (), {"lost": 1}),
+        ([(0, 1), (2, 2), (1, 3)], (), {"out_of_order": 1}),
+        ([(0, 1), (2, 2), (1, 3)], (1,), {}),
+        ([(0, 1), (1, 1), (2, 2)], (), {"wrong_totals": 1}),
+        ([(0, 1), (1, 2), (1, 3), (2, 4)], (), {"wrong_totals": 1}),
+    ],
+)
+def test_the_benchmark_notices_each_violation(
+    handled: list[tuple[int, int]], redriven: tuple[int, ...], violations: dict[str, int]
+) -> None:
+    """`handled` has the sequence number and the total of each result."""
+    entries = [Entry(account="a", sequence=number, amount=1, is_poison=False, published_s=0) for number in range(3)]
+    results = [
+        Posted(account="a", function="clean", sequence=number, total=total, version=1, handled_s=0)
+        for number, total in handled
+    ]
+    assert +ledger_checker.count_violations(entries, results, redriven) == violations
