@@ -222,11 +222,29 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
     wait_for_canary(bank)
     assert bank.call("promote", "bank")["state"] == "released"
     bank.write("five")
-    assert bank.release("--canary", "2s")["state"] == "released"
+    assert "is live, but its canary had no events" in sixfold.run_ok("release", str(bank.file), "--canary", "2s")
     assert [bank.call("rollback", "bank")["number"] for _ in range(2)] == [4, 1]
     assert bank.call("rollback", "bank", "--to", "5")["number"] == 5
     assert bank.release("--check", "--memory", "200")["state"] == "checked"
     assert get_live(bank) == (5, None)
+
+
+@pytest.mark.long
+def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfold, tmp_path: Path) -> None:
+    post = Project(sixfold, tmp_path / "post")
+    post.write("one", f'if added.key == "invalid": {FAIL}')
+    post.release()
+    post.add("invalid", *KEYS)
+    eventually(lambda: sixfold.json("dlq", "list", "post-count"), "the live version has a dead letter")
+    post.write("two", FAIL)
+    post.release("--canary", "1h", "--no-wait")
+    wait_for_canary(post)
+    post.add(*KEYS)
+    eventually(lambda: sixfold.run_ok("tail", "post-count.dlq", "--json").count("\n") > 1, "the canary has one too")
+    sixfold.run("rollback", "post")  # unless it has rolled back by itself
+    eventually(lambda: post.describe()["releases"][0]["redriven"], "the dead letters are redriven")
+    assert sorted(result["total"] for result in post.read_results(48)) == [1] * 24 + [2] * 24
+    assert len(sixfold.json("dlq", "list", "post-count")) == 1
 
 
 @pytest.mark.long
@@ -243,14 +261,20 @@ def test_a_version_whose_workers_crash_is_undone_also_if_it_is_the_first(sixfold
 
 
 @pytest.mark.long
-def test_a_terminated_run_does_not_block_its_application(sixfold: Sixfold, tmp_path: Path) -> None:
+def test_a_cancelled_run_is_undone_and_a_terminated_one_does_not_block_its_application(
+    sixfold: Sixfold, tmp_path: Path
+) -> None:
     farm = Project(sixfold, tmp_path / "farm")
     farm.write("one")
     farm.release()
     farm.write("two")
+    sixfold.run_ok("runs", "cancel", "serverless.release", farm.release("--canary", "1h", "--no-wait")["id"])
+    eventually(lambda: farm.describe()["releases"][0]["finished_at_ms"], "the release ends")
+    assert (farm.describe()["releases"][0]["reason"], get_live(farm)) == ("its run was cancelled", (1, None))
+
     started = farm.release("--canary", "1h", "--no-wait")
     wait_for_canary(farm)
-    sixfold.run_ok("runs", "terminate", "serverless.release", started["id"])
+    sixfold.run_ok("runs", "cancel", "--force", "serverless.release", started["id"])
     eventually(lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end")
     assert farm.call("rollback", "farm")["state"] == "released"
     assert get_live(farm) == (1, None)

@@ -76,14 +76,14 @@ def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int)
 
 
 def create_status(
-    name: str = "count", applied: int = 2, problem: str = "", wanted: int = 2, **worker: Any
+    name: str = "count", applied: int = 2, problem: str = "", revision: int = 2, **worker: Any
 ) -> FunctionStatus:
-    fields = {"process": name, "version_id": "v", "number": 2, "revision": wanted, "state": "running", **worker}
+    fields = {"process": name, "version_id": "v", "number": 2, "revision": revision, "state": "running", **worker}
     return FunctionStatus(
         function=name,
         application="shop",
         applied_revision=applied,
-        wanted_revision=wanted,
+        wanted_revision=revision,
         workers=(WorkerStatus(**fields),),
         problem=problem,
     )
@@ -97,21 +97,21 @@ def create_status(
         ([create_status(crashes=1)], 1, "ready"),
         ([], 1, "waits"),
         ([create_status(applied=1)], 1, "waits"),
-        ([create_status(applied=5, wanted=5)], 1, "waits"),  # of a deleted application with the same name
-        ([create_status(), create_status("removed", wanted=1)], 1, "waits"),
+        ([create_status(applied=5, revision=5)], 1, "waits"),  # of a deleted application with the same name
+        ([create_status(), create_status("removed", revision=1)], 1, "waits"),
         ([create_status(crashes=1, state="waiting")], 1, "waits"),
         ([create_status(crashes=2, reason="exit code 3")], 0, "crashed 2 times: exit code 3"),
         ([create_status(state="halted", reason="no topic")], 0, "has stopped: no topic"),
         ([create_status(applied=1, problem="no role")], 1, "waits"),
         ([create_status(applied=1, problem="no role")], readiness.PROBLEM_TIMEOUT_S, "cannot start: no role"),
-        ([create_status(applied=1, wanted=1, problem="no role", crashes=9)], readiness.PROBLEM_TIMEOUT_S, "waits"),
+        ([create_status(applied=1, revision=1, problem="no role", crashes=9)], readiness.PROBLEM_TIMEOUT_S, "waits"),
         ([create_status(applied=1)], readiness.TIMEOUT_S, "the workers of count were not ready"),
     ],
 )
 def test_workers_are_ready_only_when_all_of_the_revision_have_run_for_a_while(
     statuses: list[FunctionStatus], after_s: float, outcome: str
 ) -> None:
-    state = readiness.Readiness(["count"], 2, 0.0, settle_s=1.0)
+    state = readiness.Readiness(["count"], 2, 0.0, stable_s=1.0)
     state.update(statuses, 0.0)
     state.update(statuses, after_s)
     assert outcome in (state.failure or ("ready" if state.is_ready else "waits"))

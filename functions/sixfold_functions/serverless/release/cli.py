@@ -86,6 +86,8 @@ async def release(
         started = await client.start_release(
             call, application, archive.data, options, source=str(file), is_default_name=name is None
         )
+        if canary and started.previous_number is None:
+            output.errors.print("No version is live yet, so this release has no canary.", highlight=False)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
 
@@ -190,6 +192,7 @@ async def _follow(process: Process, started: client.Release, *, is_quiet: bool, 
         with Wait(client.summarize(started), needs="functions", outcome=goes_on) as wait:
             async for latest in client.follow(process, started.id):
                 wait.activity = client.summarize(latest)
+                wait.is_endless = latest.state is client.ReleaseState.CANARY
                 wait.needs = "functions" if latest.state is client.ReleaseState.CHECKING else "serverless.host"
                 for line in () if is_quiet else progress.list_news(latest, process.clock.monotonic()):
                     output.print_view(line)

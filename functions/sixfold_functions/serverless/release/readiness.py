@@ -15,16 +15,16 @@ CRASHES_MAX = 2
 
 
 class Readiness:
-    """Follows the workers of `functions` at `revision`. They are ready after they have all run for `settle_s` seconds."""
+    """Follows the workers of `functions` at `revision`. They are ready after they have all run for `stable_s` seconds."""
 
-    def __init__(self, functions: Collection[str], revision: int, now_s: float, *, settle_s: float = 0.0) -> None:
+    def __init__(self, functions: Collection[str], revision: int, now_s: float, *, stable_s: float = 0.0) -> None:
         self.is_ready = False
         self.failure = ""
         """Why they will not become ready."""
         self._functions = functions
         self._revision = revision
-        self._settle_s = settle_s
-        self._started_s = self._unsettled_s = self._without_problem_s = now_s
+        self._stable_s = stable_s
+        self._started_s = self._stable_since_s = self._without_problem_s = now_s
         self._crashes = 0
 
     def update(self, statuses: Iterable[FunctionStatus], now_s: float) -> None:
@@ -40,7 +40,7 @@ class Readiness:
         pending += [name for name, worker in workers if worker.crashes and worker.state != "running"]
         crashes = sum(worker.crashes for _, worker in workers)
         if pending or crashes != self._crashes:
-            self._unsettled_s, self._crashes = now_s, crashes
+            self._stable_since_s, self._crashes = now_s, crashes
         problems = [
             f"{name} cannot start: {status.problem}"
             for name, status in by_name.items()
@@ -64,7 +64,7 @@ class Readiness:
                 f"the workers of {', '.join(sorted(set(pending)))} were not ready within {TIMEOUT_S:g} s; see "
                 "`sixfold logs serverless.host`"
             )
-        self.is_ready = not self.failure and not pending and now_s - self._unsettled_s >= self._settle_s
+        self.is_ready = not self.failure and not pending and now_s - self._stable_since_s >= self._stable_s
 
     def _is_applied(self, name: str, status: FunctionStatus | None) -> bool:
         if name not in self._functions:  # only the other version has it

@@ -45,7 +45,7 @@ from sixfold_functions.serverless.release.plan import Plan
 
 T = TypeVar("T")
 
-SETTLE_S = 1.0
+STABLE_S = 1.0
 """How long new workers must run without a crash before a release has succeeded."""
 CHECKS_TIMEOUT_S = 3600.0
 REASON_CHARS_MAX = 4000
@@ -239,17 +239,17 @@ async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WAIT_TIMEOUT_S)
 async def wait_for_new_workers(rollout: Rollout, ctx: StepContext) -> None:
     """Raises ReleaseError if the version's workers do not become ready, or crash immediately."""
-    await _unless_aborted(ctx, _wait_for_workers(rollout.version.application, ctx, SETTLE_S))
+    await _unless_aborted(ctx, _wait_for_workers(rollout.version.application, ctx, STABLE_S))
 
 
 @step(retry=_UNTIL_DONE)
 async def restore_alias(argument: tuple[Plan, str], ctx: StepContext) -> Version | None:
-    """Restores the alias of before the release. Returns the version that has failed; None if none was published."""
+    """Restores the alias of before the release. Returns the version that has failed; None if there is nothing to undo."""
     plan, reason = argument
     name = plan.release.application
     async with STORE.lock(ctx.process) as catalog:
         release = _get_release(catalog, ctx)
-        if release.number is None or release.state is ReleaseState.CHECKING:
+        if release.state is ReleaseState.CHECKING or release.finished_at_ms is not None:
             return None
         release = replace(release, state=ReleaseState.ROLLING_BACK, reason=reason[:REASON_CHARS_MAX])
         updates = [RELEASES.put(release.id, release)]
@@ -308,14 +308,14 @@ STEPS = (
 )
 
 
-async def _wait_for_workers(application: str, ctx: StepContext, settle_s: float = 0.0) -> None:
+async def _wait_for_workers(application: str, ctx: StepContext, stable_s: float = 0.0) -> None:
     """Waits until the host runs what the alias `live` says. Raises ReleaseError."""
     clock = ctx.process.clock
     catalog = await STORE.read(ctx.process)
     alias = catalog.get_alias(application, LIVE)
     version = catalog.get_version(application, alias.number) if alias else None
     functions = [declaration.name for declaration in version.declarations] if version else []
-    state = readiness.Readiness(functions, alias.revision if alias else 0, clock.monotonic(), settle_s=settle_s)
+    state = readiness.Readiness(functions, alias.revision if alias else 0, clock.monotonic(), stable_s=stable_s)
     while True:
         statuses = (await STATUS.read(ctx.process))[FUNCTIONS].values()
         state.update([status for status in statuses if status.application == application], clock.monotonic())

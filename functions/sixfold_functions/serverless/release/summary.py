@@ -14,13 +14,16 @@ def summarize(release: Release) -> str:
     ends_at = datetime.datetime.fromtimestamp((release.canary_ends_at_ms or 0) / 1000, datetime.UTC)
     canary_end = f" until {ends_at:%H:%M:%S} UTC" if release.canary_ends_at_ms else ""
     redriven = f"; dead letters redriven: {release.redriven}" if release.redriven else ""
+    remark = " again" if release.is_rollback else ""
+    if release.comparisons and not any(comparison.canary.records for comparison in release.comparisons):
+        remark = ", but its canary had no events to test it"
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",
         ReleaseState.CANARY: f"{version} runs as a canary{canary_end}",
         ReleaseState.SHIFTING: f"{version} takes over",
         ReleaseState.ROLLING_BACK: f"rolling back {version}: {release.reason}",
-        ReleaseState.RELEASED: f"{version} is live{' again' if release.is_rollback else ''}",
+        ReleaseState.RELEASED: f"{version} is live{remark}",
         ReleaseState.REJECTED: f"the {kind} of {name} was rejected: {release.reason}",
         ReleaseState.ROLLED_BACK: f"{version} was rolled back, and {stays}{redriven}. Reason: {release.reason}",
         ReleaseState.UNCHANGED: f"nothing has changed: {version} has this code and these settings",

@@ -39,11 +39,17 @@ class Progress:
             if result.name not in self._checks:
                 self._checks.add(result.name)
                 yield from _format_check(result)
+        if release.state is ReleaseState.CANARY:
+            yield from self._list_summary(release)
         is_due = now_s >= self._comparison_due_s or release.state is not ReleaseState.CANARY
         if is_due and release.comparisons != self._comparisons:
             self._comparisons, self._comparison_due_s = release.comparisons, now_s + _COMPARISON_INTERVAL_S
             yield from (styled("  {}", _format_comparison(comparison)) for comparison in release.comparisons)
-        if release.finished_at_ms is None and summarize(release) != self._summary:
+        if release.finished_at_ms is None:
+            yield from self._list_summary(release)
+
+    def _list_summary(self, release: Release) -> Iterator[Markup]:
+        if summarize(release) != self._summary:
             self._summary = summarize(release)
             yield styled("{}", self._summary)
 
@@ -121,8 +127,10 @@ def format_application(description: Description) -> list[View]:
     )
     views: list[View] = [output.fit(versions, "By", "Code", "Variables")]
     if description.functions:
-        columns = {"Function": "function", "Workers": _format_workers, "Problem": _format_problem}
-        views.append(output.fit(table(description.functions, columns)))
+        functions = table(
+            description.functions, {"Function": "function", "Workers": _format_workers, "Problem": _format_problem}
+        )
+        views.append(output.fit(functions))
     for release in description.releases[:RELEASES_SHOWN]:
         views.append(f"{_format_time(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
         if release.finished_at_ms is None:

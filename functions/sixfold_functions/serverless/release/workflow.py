@@ -22,7 +22,11 @@ async def release(request: ReleaseRequested, run: Run) -> None:
         await run.step(steps.admit, plan)
         await run.step(steps.finish, await _roll_out(plan, run))
     except (ReleaseError, StepError, asyncio.CancelledError) as error:
-        await run.step(steps.finish, await _undo(plan, run, _format_reason(error)))
+        reason = _format_reason(error)
+        try:
+            await run.step(steps.finish, await _undo(plan, run, reason))
+        except asyncio.CancelledError:  # a run is cancelled at most once, and an undo must not end halfway
+            await run.step(steps.finish, await _undo(plan, run, reason))
 
 
 async def _roll_out(plan: Plan, run: Run) -> Ending:
