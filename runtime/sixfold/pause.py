@@ -186,6 +186,10 @@ class PauseReader:
             raise self._rejections[topic]
         return topic in self._cache and self._cache[topic].is_paused
 
+    def has_topic(self, name: str) -> bool:
+        """Whether the pause topic of `name` exists, as of the last `is_paused`."""
+        return build_pause_spec(name).name in self._cache
+
     def get_version(self, name: str) -> Offsets | None:
         """Returns a value that changes with each pause, rewind and resume of `name`, as of the last `is_paused`."""
         cached = self._cache.get(build_pause_spec(name).name)

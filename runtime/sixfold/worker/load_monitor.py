@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import TopicPartition
+from sixfold.pause import PauseReader
 from sixfold.process import Process
 from sixfold.worker.load import Idle, Load
 from sixfold.worker.runner import FunctionRunner, RunningFunctions
@@ -24,6 +25,7 @@ async def report_load(process: Process, name: str, send: Callable[[Load], Awaita
     """
     clock = process.clock
     running_functions = await process.resources.get(RunningFunctions)
+    pauses = await process.resources.get(PauseReader)
     last_progress, progressed_s = None, clock.monotonic()
     while True:
         busy_shares = []
@@ -46,12 +48,12 @@ async def report_load(process: Process, name: str, send: Callable[[Load], Awaita
             delay_s=delay_s,
             busy_partitions=busy_partitions,
             idle_s=clock.monotonic() - progressed_s,
-            idle=_describe_idle(process, runner),
+            idle=_describe_idle(process, runner, pauses),
         )
         await send(load)
 
 
-def _describe_idle(process: Process, runner: FunctionRunner) -> Idle | None:
+def _describe_idle(process: Process, runner: FunctionRunner, pauses: PauseReader) -> Idle | None:
     """Returns None if the function must stay awake."""
     function, worker = runner.function, runner.worker
     runner.update_gauges()
@@ -61,9 +63,10 @@ def _describe_idle(process: Process, runner: FunctionRunner) -> Idle | None:
         return None
     if process.topology.forwards_origin(function.name) and (function.ordering == "time" or function.every):
         return None  # a later function waits for its time, or for its offset in the shared topic of schedules
-    pause_partition = TopicPartition(topics.build_pause_spec(function.name).name, 0)
-    pause_offset = 0 if runner.pause_version is None else runner.pause_version.end
-    offsets = {**worker.get_read_offsets(), pause_partition: pause_offset}
+    offsets = worker.get_read_offsets()
+    if pauses.has_topic(function.name):
+        pause_partition = TopicPartition(topics.build_pause_spec(function.name).name, 0)
+        offsets[pause_partition] = 0 if runner.pause_version is None else runner.pause_version.end
     return Idle(
         at_ms=clocks.now_ms(process.clock),
         wake_at_ms=worker.find_next_due_ms(),

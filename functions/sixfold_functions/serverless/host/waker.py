@@ -7,7 +7,7 @@ that arrived during the stop, or while the host was down. In doubt it is woken: 
 |---|---|
 | for a record in its topics or its pause topic, also for a transaction marker | immediately |
 | before its next timer, and when the clock is set back | by an alarm |
-| for a new partition or topic that it must read, such as the retry topic of a redrive | every `TOPICS_S` |
+| for a new partition or topic that it must read, such as that of its first redrive or pause | every `TOPICS_S` |
 | when its offsets change or expire | every `OFFSETS_S` |
 """
 
@@ -25,7 +25,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition, UnknownTopicError
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
 from sixfold.topics import TICKS, has_wildcard
 from sixfold.worker import topic_monitor
 from sixfold.worker.load import Idle, Load
@@ -235,7 +235,7 @@ async def _count_partitions(bus: Bus, sleepers: Mapping[str, Idle]) -> Mapping[s
 
 
 def _list_topics(name: str, idle: Idle) -> set[str]:
-    return {f"{name}.retry", *(tp.topic for tp, _ in idle.offsets)}
+    return {f"{name}.retry", name + PAUSE_SUFFIX, *(tp.topic for tp, _ in idle.offsets)}
 
 
 def _list_partitions(name: str, idle: Idle, counts: Mapping[str, int]) -> set[TopicPartition]:
