@@ -12,6 +12,7 @@ from sixfold.bus.base import Bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.supervisor import formats
+from sixfold_functions.serverless.catalog import STATUS, STORE
 
 
 @pytest.fixture
@@ -23,6 +24,7 @@ async def host(
     registry = load_catalog(only=["serverless"]).events_only.registry
     formats.claim(bus_location.data_dir, bus_location.url)
     process = Process(name="test", data_dir=bus_location.data_dir, registry=registry, bus=bus)
+    await bus.create_topics([STORE.topic, STATUS.topic])  # the host would create the renamed ones with defaults
     host = hosts.Host(process, names(""))
     await host.start()
     try:

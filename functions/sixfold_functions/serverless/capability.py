@@ -16,6 +16,8 @@ capability = Capability(
     bus_checks={"released-functions": "sixfold_functions.serverless.host.checks:check_functions"},
     stores=(
         Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),
+        Store("directory", "serverless/data", "the data directory of each application, until it is deleted"),
+        Store("directory", "serverless/launches", "the /tmp of each running version, until its processes end"),
         Store("table", "serverless.release/sixfold-runs", "the runs of releases, for 7 days after their end"),
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
         Store("topic", "serverless.status", "one record for each released function"),

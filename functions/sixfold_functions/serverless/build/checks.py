@@ -26,6 +26,7 @@ from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build import commands, installation
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.isolation.launch import open_launch
+from sixfold_functions.serverless.isolation.memory import MemoryLimit
 from sixfold_functions.serverless.model import LIVE, CheckResult, Declaration, Version
 
 IMPORT_TIMEOUT_S = 60.0
@@ -130,7 +131,12 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
     installed = await installation.install(process, version)
     request = await _build_request(process, version, live)
     async with open_launch(process, version, installed, is_temporary=True) as launch:
-        with tempfile.TemporaryFile() as request_file, tempfile.TemporaryFile() as report_file:
+        limit = MemoryLimit(process.clock, version.configuration.memory_mb)
+        with (
+            tempfile.TemporaryFile() as request_file,
+            tempfile.TemporaryFile() as report_file,
+            contextlib.closing(limit),
+        ):
             request_file.write(msgspec.json.encode(request))
             request_file.seek(0)
             outcome = await commands.run(
@@ -141,6 +147,7 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
                 timeout_s=2 * request.import_timeout_s + (len(protocol.NAMES) - 1) * request.timeout_s,
                 stdin=request_file,
                 pass_fds=[report_file.fileno()],
+                on_start=limit.watch,
             )
             report_file.seek(0)
             data = report_file.read(REPORT_BYTES_MAX)
@@ -154,8 +161,12 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
         code = outcome.exit_code
         ending = "its time limit" if code is None else sandbox.describe_exit(code, sandboxed=launch.is_sandboxed)
         output = logs.hide_secrets(outcome.output.replace(code_prefix, ""), launch.environment)[-1000:]
-        reports.append(Report(problems=(f"the process has ended with {ending}" + (output and f": {output}"),)))
-    return reports
+        problem = f"the process has {limit.reason or f'ended with {ending}'}"
+        reports.append(Report(problems=(problem + (output and f": {output}"),)))
+    return [
+        msgspec.structs.replace(report, problems=tuple(map(launch.hide_variables, report.problems)))
+        for report in reports
+    ]
 
 
 async def _check_names(process: Process, version: Version, functions: Sequence[FunctionInfo]) -> list[str]:

@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -34,6 +34,7 @@ async def run(
     timeout_s: float,
     stdin: IO[bytes] | int = subprocess.DEVNULL,
     pass_fds: Sequence[int] = (),
+    on_start: Callable[[int], None] = lambda pid: None,
 ) -> Outcome:
     """Runs `command`. It is killed with its children at the end, also if the caller is cancelled. Raises OSError."""
     with tempfile.TemporaryFile() as output:
@@ -47,6 +48,7 @@ async def run(
             stderr=output,
             start_new_session=True,
         )
+        on_start(child.pid)
         exit_code = None
         try:
             with contextlib.suppress(TimeoutError):

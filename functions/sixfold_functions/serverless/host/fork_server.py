@@ -25,6 +25,7 @@ from sixfold.telemetry import logs
 from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.host.output import Output
 from sixfold_functions.serverless.isolation.launch import Launch, open_launch
+from sixfold_functions.serverless.isolation.memory import MemoryLimit
 from sixfold_functions.serverless.model import Version
 
 IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT"
@@ -44,12 +45,17 @@ class StartError(errors.SixfoldError):
 class ForkedChild:
     """A process of a version. The caller of `ForkServer.start` must `close` it."""
 
-    def __init__(self, descriptor: int, status: socket.socket, channel: channels.Channel, output: Output) -> None:
+    def __init__(
+        self, descriptor: int, status: socket.socket, channel: channels.Channel, output: Output, limit: MemoryLimit
+    ) -> None:
         self.pid = platform.read_process_id(descriptor)
         """Its pid outside the sandbox; -1 if it had already ended."""
         self.channel = channel
         self.output = output
+        self.limit = limit
         self._descriptor = descriptor
+        if self.pid > 0:
+            limit.watch(self.pid)
         self._exit = asyncio.create_task(self._wait_for_exit(status), name=f"exit of {self.pid}")
 
     async def _wait_for_exit(self, status: socket.socket) -> int:
@@ -58,6 +64,7 @@ class ForkedChild:
                 code = int(await asyncio.get_running_loop().sock_recv(status, _STATUS_BYTES_MAX))
             except (OSError, ValueError):  # the fork server has ended
                 code = -signal.SIGKILL
+        self.limit.close()
         with contextlib.suppress(ProcessLookupError):
             platform.signal_process(self._descriptor, signal.SIGKILL)
         await _wait_until_readable(self._descriptor)
@@ -93,13 +100,20 @@ class ForkServer:
     """A running fork server. Get it from `ForkServerPool.acquire`."""
 
     def __init__(
-        self, launch: Launch, module_file: str, server: spawn.ChildProcess, channel: socket.socket, log_dir: Path
+        self,
+        launch: Launch,
+        module_file: str,
+        server: spawn.ChildProcess,
+        channel: socket.socket,
+        log_dir: Path,
+        limit: MemoryLimit,
     ) -> None:
         self.launch = launch
         self.module_file = module_file
         self.server = server
         self._channel = channel
         self._log_dir = log_dir
+        self._limit = limit
         self._requesting = asyncio.Lock()
 
     async def start(
@@ -145,7 +159,7 @@ class ForkServer:
                 own_ends.callback(os.close, descriptor)
             if message != FORKED or not received:
                 raise StartError(message.decode(errors="replace") or "the fork server has ended")
-            forked = ForkedChild(received[0], status, channels.Channel(end), output)
+            forked = ForkedChild(received[0], status, channels.Channel(end), output, self._limit.create_separate())
             own_ends.pop_all()
             return forked
 
@@ -187,8 +201,14 @@ async def _open_fork_server(process: Process, version: Version) -> AsyncIterator
                 )
             )
         stack.push_async_callback(_stop_server, server, channel)
-        await _wait_for_import(server, channel, output)
-        yield ForkServer(launch, module_file, server, channel, log_dir)
+        limit = stack.enter_context(contextlib.closing(MemoryLimit(process.clock, version.configuration.memory_mb)))
+        limit.watch(server.pid)
+        try:
+            await _wait_for_import(server, channel, output)
+        except StartError as error:
+            reason = f"the import has {limit.reason}" if limit.reason else launch.hide_variables(str(error))
+            raise StartError(reason) from None
+        yield ForkServer(launch, module_file, server, channel, log_dir, limit)
 
 
 async def _wait_for_import(server: spawn.ChildProcess, channel: socket.socket, output: Output) -> None:

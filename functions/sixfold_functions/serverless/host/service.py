@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable
 
 import structlog
+from msgspec.structs import replace
 
 from sixfold.backoff import Backoff
 from sixfold.bus import reader
@@ -22,10 +24,11 @@ from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
-from sixfold_functions.serverless.isolation import launch
+from sixfold_functions.serverless.isolation import launch, role
 from sixfold_functions.serverless.model import FunctionStatus, Sleep
 
 _LAST_STATUS_TIMEOUT_S = 2.0
+_ROLE_CHECK_S = 15.0
 
 
 async def run_host(process: Process) -> None:
@@ -76,7 +79,9 @@ class Host:
     async def report_status(self) -> None:
         """Writes the status and frees what is no longer needed, after each change and until cancelled. Raises BusError."""
         while True:
-            await self._changed.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_ROLE_CHECK_S):
+                    await self._changed.wait()
             self._changed.clear()
             self._pool.end_idle({spec.version.id for workload in self._workloads.values() for spec in workload.specs})
             try:
@@ -135,10 +140,16 @@ class Host:
 
     async def _write_status(self) -> None:
         stored = await STATUS.read(self._process)
-        statuses = {name: group.get_status() for name, group in self.groups.items()} | self._sleeping_at_stop
+        statuses = {name: await self._read_status(group) for name, group in list(self.groups.items())}
+        statuses |= self._sleeping_at_stop
         changes = [FUNCTIONS.put(name, status) for name, status in statuses.items()]
         changes += [FUNCTIONS.delete(name) for name in stored[FUNCTIONS] if name not in statuses]
         await STATUS.write(self._process, *(change for change in changes if not stored.is_applied(change)))
+
+    async def _read_status(self, group: WorkerGroup) -> FunctionStatus:
+        role_problem = await role.find_problem(self._process, [spec.version for spec in group.workload.specs])
+        status = group.get_status()
+        return replace(status, problem=status.problem or role_problem)
 
     async def _remove_deleted_data(self) -> None:
         """Removes the data directories of deleted applications, after their last worker has ended."""

@@ -20,6 +20,7 @@ from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
 from sixfold_functions.serverless.host.members import Members
+from sixfold_functions.serverless.isolation.launch import Launch
 from sixfold_functions.serverless.model import WorkerStatus
 
 PREFIX = "released"
@@ -166,7 +167,9 @@ class Worker:
                 variables={**launch.environment, **self._members.build_variables(self.slot)},
                 descriptors=launch.descriptors,
             )
-            return _Run(forked, asyncio.create_task(self._follow(forked, stack.pop_all()), name=self.name))
+            return _Run(
+                forked, asyncio.create_task(self._follow(forked, server.launch, stack.pop_all()), name=self.name)
+            )
 
     async def _unless_retired(self, stack: contextlib.AsyncExitStack) -> ForkServer:
         """Returns the fork server, which `stack` releases. A stop does not wait for its installation or import."""
@@ -198,7 +201,7 @@ class Worker:
             bus_url=server.launch.bus_url,
         )
 
-    async def _follow(self, forked: ForkedChild, lease: contextlib.AsyncExitStack) -> int:
+    async def _follow(self, forked: ForkedChild, launch: Launch, lease: contextlib.AsyncExitStack) -> int:
         """Handles the messages of a process until it ends. Returns its exit code."""
         async with lease:
             lease.push_async_callback(forked.close)
@@ -207,7 +210,8 @@ class Worker:
                     self._on_message(message)
             code = await forked.wait()
         self.load = None
-        self._last_line = forked.output.last_line
+        self._last_line = launch.hide_variables(forked.output.last_line)
+        self._error = forked.limit.reason or launch.hide_variables(self._error)
         self._members.mark_ended(self.slot)
         with contextlib.suppress(BusError):  # the next start of a worker tries again
             await self._members.remove_ended()

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 LAUNCHES = "serverless/launches"
 DATA = "serverless/data"
 _SOCKET_DIRECTORY = Path("/run/sixfold-bus")
+_SECRET_CHARS_MIN = 6
 _PASSED_ON = (
     *("TZ", "LANG", "LC_ALL", "SSL_CERT_FILE", "SSL_CERT_DIR"),
     *(account.VARIABLE, "SIXFOLD_ZONE", *variables.TUNABLE),
@@ -58,6 +59,15 @@ class Launch:
     """The data directory of its processes. They can change it, so never follow a link in it."""
     bus_url: str
     is_sandboxed: bool
+    variables: dict[str, str] = field(repr=False)
+    """The version's own variables."""
+
+    def hide_variables(self, text: str) -> str:
+        """Replaces the values of the variables by their names, in an error that the version's code has caused."""
+        for name, value in sorted(self.variables.items(), key=lambda variable: -len(variable[1])):
+            if len(value) >= _SECRET_CHARS_MIN:
+                text = text.replace(value, f"${name}")
+        return text
 
 
 @contextlib.asynccontextmanager
@@ -116,6 +126,7 @@ async def open_launch(
             data_dir=data_dir,
             bus_url=bus_url,
             is_sandboxed=bool(wrapper),
+            variables=own_variables,
         )
 
 

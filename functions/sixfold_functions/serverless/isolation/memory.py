@@ -26,11 +26,45 @@ _GROWTH_BYTES_PER_S = 2 << 30
 _MIB = 1 << 20
 
 
+class MemoryLimit:
+    """Runs `enforce_limit` for one process in the background, from `watch` until `close`."""
+
+    def __init__(self, clock: Clock, memory_mb: int) -> None:
+        self._clock = clock
+        self._memory_mb = memory_mb
+        self._watched_pids: set[int] = set()
+        """Shared with the limits from `create_separate`."""
+        self._task: asyncio.Task[str] | None = None
+
+    def create_separate(self) -> MemoryLimit:
+        """Returns an equal limit for a descendant, which then no longer counts toward this one."""
+        limit = MemoryLimit(self._clock, self._memory_mb)
+        limit._watched_pids = self._watched_pids
+        return limit
+
+    def watch(self, pid: int) -> None:
+        """Starts to measure the process `pid` and its descendants."""
+        self._watched_pids.add(pid)
+        self._task = asyncio.create_task(enforce_limit(self._clock, pid, self._memory_mb, exempt=self._watched_pids))
+        self._task.add_done_callback(lambda _: self._watched_pids.discard(pid))
+
+    @property
+    def reason(self) -> str:
+        """Says that the limit has killed the process; empty if it has not."""
+        return self._task.result() if self._task and self._task.done() and not self._task.cancelled() else ""
+
+    def close(self) -> None:
+        """Stops measuring. Call it when the process has ended."""
+        if self._task is not None:
+            self._task.cancel()
+
+
 async def enforce_limit(clock: Clock, pid: int, memory_mb: int, *, exempt: Collection[int] = ()) -> str:
     """Waits until the process and its descendants use more than `memory_mb` MiB, kills them, and returns the reason.
 
     Cancel it when the process has ended. `exempt` may change meanwhile, and has descendants with a limit of their own.
     """
+    assert pid > 0, "kill(2) takes other numbers for groups of processes"
     bytes_max = memory_mb * _MIB
     _prefer_for_oom_killer(pid)
 

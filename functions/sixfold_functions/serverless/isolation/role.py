@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -79,6 +79,17 @@ async def assume_role(process: Process, version: Version) -> iam.Session:
             f"the role {arn} no longer trusts {SERVICE} for {version.application}; restore its trust policy, or release "
             "a version with another role"
         ) from error
+
+
+async def find_problem(process: Process, versions: Iterable[Version]) -> str:
+    """Returns why one of `versions` can no longer use its role; empty if all can. Raises BusError."""
+    for version in versions:
+        try:
+            if version.configuration.role_arn:
+                await assume_role(process, version)
+        except RoleError as error:
+            return f"version {version.number} gets no credentials: {error}"
+    return ""
 
 
 async def issue_credentials(process: Process, version: Version) -> iam.Credentials:
