@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -24,6 +25,9 @@ EXPECTED_OUTPUT = (
     "rejected; 2 seats are free",
     "2 seats are held for carol",
     "office",
+    "version 2 of box-office is live",
+    "version 1 of box-office is live again",
+    "rejected; 0 seats are free",
     "the system is stopped",
 )
 """What the reader sees on the way, in this order."""
@@ -34,16 +38,21 @@ GATEWAY = """"$(python -c "import json; print(json.load(open('.sixfold/gateway.j
 @pytest.mark.needs("curl")
 @pytest.mark.timeout(600)
 def test_a_reader_with_the_wheel_ends_the_tutorial_with_a_working_application(tmp_path: Path) -> None:
-    """Only the port differs from the page, and the environment has only what the extra `gateway` installs."""
+    """Only the port differs from the page, and the environment has only what the page has installed."""
     directory = tmp_path / "box-office"
     directory.mkdir()
-    releases.install_with(
+    packages = releases.install_with(
         releases.build_wheel(ROOT, tmp_path / "dist"), directory / ".venv", releases.requirements("gateway")
     )
+    services = tmp_path / "services"
+    services.mkdir()
+    releases.link_packages(services, [text for text in releases.requirements("services") if "sixfold" not in text])
     script = ["source .venv/bin/activate"]
     for block in Page(ROOT / "docs" / "tutorial.md").blocks:
         if block.file:
             script.append(f"cat > {block.file} <<'END'\n{block.text}END")
+        elif "sixfold[services]" in block.text:
+            script.append(shlex.join(["cp", "--archive", "--remove-destination", f"{services}/.", str(packages)]))
         elif block.kind == "bash":
             text = re.sub(r"^sixfold (up|doctor)", r"\g<0> --port 0", block.text, flags=re.MULTILINE)
             script.append(text.replace("http://127.0.0.1:6480", GATEWAY))

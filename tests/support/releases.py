@@ -102,10 +102,15 @@ def install_with(wheel_path: Path, directory: Path, texts: list[str]) -> Path:
         wheel_path,
     )
     [packages] = directory.glob("lib/*/site-packages")
+    link_packages(packages, texts)
+    return packages
+
+
+def link_packages(directory: Path, texts: list[str]) -> None:
+    """Creates links in `directory` to the tests' own packages for the requirements `texts`."""
     files = [file for distribution in _resolve(texts).values() for file in distribution.files or ()]
     for name in {file.parts[0] for file in files} - {"..", "__pycache__"}:
-        (packages / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
-    return packages
+        (directory / name).symlink_to(Path(sysconfig.get_path("purelib"), name))
 
 
 def requirements(extra: str = "") -> list[str]:

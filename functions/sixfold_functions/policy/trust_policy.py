@@ -28,6 +28,8 @@ ASSUME = "sts:AssumeRole"
 TAG = "sts:TagSession"
 SOURCE_IDENTITY = "sts:SetSourceIdentity"
 _EXTRA_ACTIONS = (TAG, SOURCE_IDENTITY)
+FUNCTIONS = "lambda.amazonaws.com"
+"""The service that assumes roles for released functions."""
 PIPELINES = "codepipeline.amazonaws.com"
 """The service that assumes roles for pipelines."""
 _PROVIDER = re.compile(r"arn:aws:iam::\d{12}:oidc-provider/([!-~]+)", re.ASCII)

@@ -36,7 +36,7 @@ _INSTANCE_TRUST_POLICY = json.dumps(
 )
 
 
-_REPOSITORY = re.compile(r"[A-Za-z0-9_.-]{1,100}")
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 
 
 def _read_permission_policy(path: Path) -> str:
@@ -52,12 +52,15 @@ def _read_permission_policy(path: Path) -> str:
     return text
 
 
-def _build_pipeline_trust_policy(repository: str) -> str:
+def _build_trust_policy(option: str, service: str, arn_prefix: str, name: str) -> str:
+    """Returns a policy that trusts `service` for the one resource `name`."""
+    if not _NAME.fullmatch(name):  # a wildcard would trust other resources, too
+        raise typer.BadParameter(f"{option}: expected one name without wildcards, found {name!r}")
     statement = {
         "Effect": "Allow",
-        "Principal": {"Service": trust_policy.PIPELINES},
+        "Principal": {"Service": service},
         "Action": "sts:AssumeRole",
-        "Condition": {"ArnLike": {"aws:SourceArn": f"arn:aws:codepipeline:*:*:{repository}"}},
+        "Condition": {"ArnLike": {"aws:SourceArn": arn_prefix + name}},
     }
     return json.dumps({"Version": "2012-10-17", "Statement": statement})
 
@@ -76,6 +79,10 @@ async def create(
     for_pipeline: Annotated[
         str | None, typer.Option("--for-pipeline", metavar="REPOSITORY", help="Trust the pipeline of this repository.")
     ] = None,
+    for_application: Annotated[
+        str | None,
+        typer.Option("--for-application", metavar="NAME", help="Trust the functions of this released application."),
+    ] = None,
     policy: Annotated[
         Path | None, typer.Option(help="File with the permission policy (JSON), stored as `own`.")
     ] = None,
@@ -84,18 +91,22 @@ async def create(
         int, typer.Option(min=3600, max=43_200, help="Maximum duration of a session in seconds.")
     ] = 3600,
 ) -> Result:
-    """Create a role. Specify who may assume it: --trust, --for-instances or --for-pipeline.
+    """Create a role. Specify who may assume it: --trust, --for-instances, --for-pipeline or --for-application.
 
     Assign a role for instances with `sixfold deploy associate-profile`.
 
     Example:  sixfold role create reader --trust trust.json --policy policy.json
     """
-    if (trust is not None) + for_instances + (for_pipeline is not None) != 1:
-        raise typer.BadParameter("expected one of --trust FILE, --for-instances and --for-pipeline REPOSITORY")
+    if (trust is not None) + for_instances + (for_pipeline is not None) + (for_application is not None) != 1:
+        raise typer.BadParameter(
+            "expected one of --trust FILE, --for-instances, --for-pipeline REPOSITORY and --for-application NAME"
+        )
     if for_pipeline is not None:
-        if not _REPOSITORY.fullmatch(for_pipeline):  # a wildcard would trust other repositories, too
-            raise typer.BadParameter(f"--for-pipeline: expected the name of one repository, found {for_pipeline!r}")
-        trust_text = _build_pipeline_trust_policy(for_pipeline)
+        prefix = "arn:aws:codepipeline:*:*:"
+        trust_text = _build_trust_policy("--for-pipeline", trust_policy.PIPELINES, prefix, for_pipeline)
+    elif for_application is not None:
+        prefix = "arn:aws:lambda:*:*:function:"
+        trust_text = _build_trust_policy("--for-application", trust_policy.FUNCTIONS, prefix, for_application)
     else:
         trust_text = _INSTANCE_TRUST_POLICY if trust is None else common.read_document(trust, "the trust policy")
     policy_text = None if policy is None else _read_permission_policy(policy)

@@ -20,9 +20,10 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
+from sixfold_functions.policy import trust_policy
 from sixfold_functions.serverless.model import Version
 
-SERVICE = "lambda.amazonaws.com"
+SERVICE = trust_policy.FUNCTIONS
 _ECHO_CHARS_MAX = 200
 _log = structlog.get_logger(__name__)
 
