@@ -20,10 +20,13 @@ from bench.broker import Broker, create_directory
 from bench.runtime import scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
-from bench.serverless import releases
+from bench.serverless import packages, releases
 
 ROUNDS = 7
-PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = (releases.measure,)
+PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = (
+    releases.measure,
+    packages.measure,
+)
 """Each measures those of its results that the scale wants, and starts the broker if it needs it."""
 
 

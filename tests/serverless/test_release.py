@@ -12,6 +12,7 @@ from typing import Any
 
 import httpx
 import pytest
+from bench.serverless import packages
 from tests.clients.cases import Account
 from tests.functions.deploy.cloud import policy
 from tests.functions.git.git_client import Git
@@ -278,3 +279,7 @@ def test_a_cancelled_run_is_undone_and_a_terminated_one_does_not_block_its_appli
     eventually(lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end")
     assert farm.call("rollback", "farm")["state"] == "released"
     assert get_live(farm) == (1, None)
+
+
+def test_two_versions_of_one_package_run_side_by_side(sixfold: Sixfold, tmp_path: Path) -> None:
+    assert packages.run_side_by_side(sixfold, tmp_path) == {"old-shop": "1.0", "new-shop": "2.0"}

@@ -18,6 +18,7 @@ from unittest import mock
 import pytest
 from examples.demo.system import Shell, StepError
 from tests.functions.kms.local_system import ShiftedClock
+from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -50,6 +51,7 @@ from sixfold_functions.kms import handlers
 from sixfold_functions.root_key import file_format, root_key
 from sixfold_functions.root_key.seals.seal import UnsealSecret
 from sixfold_functions.root_key.vault import Vault
+from sixfold_functions.serverless.build import installation
 from sixfold_functions.volume.protocol import placement
 
 PASSPHRASE = "a passphrase for the backup"
@@ -511,3 +513,15 @@ async def test_only_rebuildable_data_is_excluded(system: System) -> None:
     async with open_bus(data_dir=(target := await system.run_restore())) as bus:
         assert {name for name in await bus.topics() if name.startswith("volume.")} == users
     assert not (target / "mysql").exists()
+
+
+async def test_a_released_version_is_installed_again_after_a_restore(system: System) -> None:
+    files = {**build_wheel("greeting", "1.0"), "requirements.txt": f"{LOCAL_INDEX}greeting"}
+    version, _ = await installation.lock_dependencies(system.process, await store_version(system.process, files), None)
+    await installation.install(system.process, version)
+    await system.step()
+    restored = Process(name="test", data_dir=await system.run_restore(), registry=REGISTRY)
+    assert not (restored.data_dir / installation.DIRECTORY).exists()
+    installed = await installation.install(restored, version)
+    child = await asyncio.create_subprocess_exec(*installed.python, "-B", "-c", "import app, greeting")
+    assert await child.wait() == 0

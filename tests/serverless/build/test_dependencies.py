@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
+import functools
+import http.server
 import io
 import shutil
 import tarfile
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from tests.conftest import missing
 from tests.functions.kms.local_system import ShiftedClock
 from tests.support.projects import LOCAL_INDEX, build_wheel, store_version, write_files
@@ -21,12 +24,13 @@ from sixfold_functions import sandbox
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import commands, installation, package_index, requirements
 from sixfold_functions.serverless.build.errors import BuildError
+from sixfold_functions.serverless.build.installer import Lock
+from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.model import Version
 
 OLD, NEW = build_wheel("greeting", "1.0"), build_wheel("greeting", "2.0")
-OLD_HASH = hashlib.sha256(*OLD.values()).hexdigest()
 PYPROJECT = """
 [project]
 name = "shop"
@@ -123,8 +127,29 @@ async def test_the_versions_and_hashes_of_a_lock_file_are_used(process: Process,
     files = {**OLD, **NEW, "pyproject.toml": PYPROJECT}
     version = await lock(process, {**files, name: text.replace("HASH", "0" * 64)})
     assert (await installation.read_lock(process, version)).lines == (f"greeting==1.0 --hash=sha256:{'0' * 64}",)
-    with pytest.raises(BuildError, match=f"Hash mismatch.*{OLD_HASH}"):
-        await installation.install(process, version)
+
+
+async def test_the_hash_of_a_url_is_used(process: Process, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("UV_OFFLINE")
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    [path] = OLD
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=str(write_files(tmp_path / "www", OLD)))
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        try:
+            line = f"greeting @ http://127.0.0.1:{server.server_port}/{path} --hash=sha256:{'0' * 64}"
+            version = await lock(process, {"requirements.txt": f"--no-index\n{line}"})
+            with pytest.raises(BuildError, match="Hash mismatch"):
+                await installation.install(process, version)
+        finally:
+            server.shutdown()
+
+
+async def test_a_lock_that_an_upgraded_sixfold_cannot_use_is_rejected(process: Process) -> None:
+    version = await store_version(process, {})
+    digest = await process.objects.put(build_owner(version.application_id), Lock(lines=("msgspec==0.1",)).encode())
+    with pytest.raises(BuildError, match=r"has msgspec 0.1, but sixfold now requires msgspec>=.*; release"):
+        await installation.install(process, replace(version, code=replace(version.code, lock_digest=digest)))
 
 
 async def test_a_conflict_says_what_is_required(process: Process) -> None:

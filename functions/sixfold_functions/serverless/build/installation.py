@@ -64,14 +64,14 @@ async def install(process: Process, version: Version) -> Installation:
     """
     code_dir = await _unpack(process, version)
     lock = await read_lock(process, version)
+    is_handler = bool(version.configuration.runtime)
+    system = await asyncio.to_thread(system_packages.collect, lock.extras, _LAMBDA_PACKAGES if is_handler else ())
+    _check_constraints(lock, system.constraints)
     directories = [code_dir]
     packages_dir = None
     if lock.lines:
         directories.append(await _install_packages(process, version, code_dir, lock))
         packages_dir = directories[-1] / _SITE_PACKAGES
-    is_handler = bool(version.configuration.runtime)
-    system = await asyncio.to_thread(system_packages.collect, lock.extras, _LAMBDA_PACKAGES if is_handler else ())
-    _check_constraints(lock, system.constraints)
     replaced = _list_names(packages_dir) if packages_dir else set()
     links = [path for package in system.packages if package.name not in replaced for path in package.paths]
     path_lines = [f"import site; site.addsitedir({str(packages_dir)!r})"] if packages_dir else []
@@ -164,8 +164,9 @@ def _check_constraints(lock: Lock, constraints: Iterable[system_packages.Constra
     """Raises BuildError if Sixfold was upgraded, and no longer works with a locked package."""
     versions = dict(lock.pins.keys())
     for constraint in constraints:
-        version = versions.get(constraint.name)
-        if version and not constraint.requirement.specifier.contains(version, prereleases=True):
+        version = versions.get(constraint.name, "")
+        is_relevant = version and constraint.required_by not in versions
+        if is_relevant and not constraint.requirement.specifier.contains(version, prereleases=True):
             raise BuildError(
                 f"this version has {constraint.name} {version}, but {constraint.required_by} now requires "
                 f"{constraint}; release the application again"

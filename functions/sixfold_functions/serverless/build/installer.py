@@ -47,7 +47,7 @@ class Lock(NamedTuple):
 
     @property
     def pins(self) -> Pins:
-        """The packages that come from an index."""
+        """The versions and hashes of its packages."""
         return read_pins("\n".join(self.lines))
 
 
@@ -65,17 +65,18 @@ class Installer:
         """Returns the lock. Without a lock file, it keeps the versions of `previous` where it can. Raises BuildError."""
         requirements = self._requirements
         extras = tuple(sorted(requirements.extras))
-        constraints = (await asyncio.to_thread(system_packages.collect, extras)).constraints
+        system = await asyncio.to_thread(system_packages.collect, extras)
+        constraints = [item for item in system.constraints if item.required_by not in requirements.names]
         if not requirements.lines:
             return Lock(extras)
         preferred = requirements.pins if requirements.lock_file else previous.pins
-        output = self._write("lock.txt", (f"{name}=={version}" for name, version in preferred))
+        output = self._write("lock.txt", (f"{name}=={version}" for name, version in preferred if version))
         await self._run_uv(
             "cannot resolve the dependencies",
             ["compile", self._write("requirements.in", [*self._index.options, *requirements.lines])],
             ["--constraints", self._write("constraints.in", [*requirements.constraints, *map(str, constraints)])],
             ["--excludes", self._write("excludes.in", [SIXFOLD])],  # a package of this name in an index is not ours
-            ["--generate-hashes", "--no-header", "--no-annotate", "--output-file", output],
+            ["--generate-hashes", "--no-universal", "--no-header", "--no-annotate", "--output-file", output],
             constraints=constraints,
         )
         lines = await asyncio.to_thread(_read_lines, Path(output))
@@ -85,13 +86,14 @@ class Installer:
         """Returns a line of the lock with the hashes that the project names. Raises BuildError."""
         requirements = self._requirements
         for (name, version), hashes in read_pins(line).items():
-            accepted = requirements.pins.get((name, version))
-            if accepted is None and requirements.lock_file:
+            matching = [key for key in requirements.pins if key[0] == name and version in (key[1], "")]
+            if not matching and requirements.lock_file:
                 raise BuildError(
                     f"the project needs {name} {version}, which {requirements.lock_file} lacks; update that file"
                     + _explain(name, constraints)
                 )
-            return " ".join([f"{name}=={version}", *(f"--hash={digest}" for digest in sorted(accepted or hashes))])
+            accepted = {digest for key in matching for digest in requirements.pins[key]} or hashes
+            return " ".join([line.partition(" --hash")[0], *(f"--hash={digest}" for digest in sorted(accepted))])
         return line
 
     async def install(self, lock: Lock, target: Path) -> None:
@@ -114,7 +116,7 @@ class Installer:
         wrapper = sandbox.build_wrapper(
             self._data_dir,
             temporary,
-            readable=[self._code_dir, *self._index.readable],
+            readable=[self._code_dir, Path(uv.find_uv_bin()), *self._index.readable],
             writable=[self._scratch],
             extra_options=("--chdir", str(self._code_dir)),
         )

@@ -44,7 +44,10 @@ _INDEX_OPTION = re.compile(
 _IGNORED_OPTIONS = ("--require-hashes", "--prefer-binary")
 
 Pins = dict[tuple[str, str], set[str]]
-"""The accepted hashes, such as `sha256:…`, by the name and the version of a package. Empty accepts all."""
+"""The accepted hashes, such as `sha256:…`, by the name and the version of a package. No hash accepts all.
+
+The version is empty for a package with a URL.
+"""
 
 
 @dataclass
@@ -54,6 +57,8 @@ class Requirements:
     source: str = ""
     """For people: the files that were read, and those that were not."""
     lines: list[str] = field(default_factory=list)
+    names: set[str] = field(default_factory=set)
+    """The packages that `lines` name."""
     constraints: list[str] = field(default_factory=list)
     options: list[str] = field(default_factory=list)
     """Lines such as `--index-url URL`."""
@@ -112,11 +117,11 @@ def read(directory: Path) -> Requirements:
 
 
 def read_pins(text: str) -> Pins:
-    """Returns the versions and hashes in the lines `NAME==VERSION --hash=…` of a requirements file."""
+    """Returns the hashes in the lines `NAME==VERSION` and `NAME @ URL` of a requirements file."""
     pins: Pins = {}
     for _, line in _split_lines(text):
-        if match := re.match(r"([\w.-]+)(?:\[.*?\])?\s*==\s*([^\s;,]+)", line):
-            pins[canonicalize_name(match[1]), match[2]] = set(_HASH.findall(line))
+        if match := re.match(r"([\w.-]+)(?:\[.*?\])?\s*(?:==\s*([^\s;,]+)|@)", line):
+            pins[canonicalize_name(match[1]), match[2] or ""] = set(_HASH.findall(line))
     return pins
 
 
@@ -190,6 +195,8 @@ class _Reader:
                 self._add_sixfold(requirement, position)
                 return
             location = requirement.url or ""
+            if not is_constraint:
+                self.requirements.names.add(canonicalize_name(requirement.name))
         if location and not re.match(r"(https?|git\+\w+)://|[^/:][^:]*\.(whl|tar\.gz)(\[.*\])?$", location):
             raise BuildError(
                 f"{position}: a directory or an absolute path cannot be locked; build a wheel, put it into the project, "
