@@ -94,7 +94,8 @@ def _list_paths(name: str, distribution: importlib.metadata.Distribution) -> tup
     if not top_names:
         raise BuildError(f"the installed package {name} has no list of its files; install Sixfold with pip or uv")
     if name != SIXFOLD:
-        return tuple(Path(str(distribution.locate_file(top_name))) for top_name in sorted(top_names))
+        # Resolved, because a sandbox does not have the target of a link that leads out of the environment.
+        return tuple(Path(str(distribution.locate_file(top_name))).resolve() for top_name in sorted(top_names))
     metadata = [Path(str(distribution.locate_file(top))) for top in top_names if top.endswith(".dist-info")]
     specs = filter(None, map(importlib.util.find_spec, _MODULES))
     return (*metadata, *(Path(path) for spec in specs for path in spec.submodule_search_locations or ()))
