@@ -47,20 +47,20 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
         "src/shop/__init__.py": "",
         "src/shop/app.py": build_app(prelude="import greeting; print('output is ignored')"),
     }
-    seen: list[CheckResult] = []
+    results: list[CheckResult] = []
 
     async def on_result(result: CheckResult) -> None:
-        seen.append(result)
+        results.append(result)
 
     await catalog.STORE.read(process)
     topics = await process.require_bus().topics()
     candidate = await store_version(process, files, entry_point="src/shop/app.py")
     checked = await checks.check(process, candidate, None, on_result)
     assert get_problems(checked) == {}
-    assert [result.name for result in seen] == [
+    assert [result.name for result in results] == [
         *("dependencies", "code", "names", "resources", "schemas", "topics", "workflows")
     ]
-    assert seen[0].detail == "1 package from requirements.txt"
+    assert results[0].detail == "1 package from requirements.txt"
     declarations = {declaration.name: declaration for declaration in checked.version.declarations}
     assert set(declarations) == {"count", "count.key-by", "fulfil", "fulfil.route"}
     assert declarations["count"] == Declaration(

@@ -158,7 +158,7 @@ async def test_events_and_rows_on_the_bus_must_be_readable(shop: Shop) -> None:
 
 
 @embedded_only
-async def test_the_registry_is_asked_and_not_changed(
+async def test_the_registry_is_read_and_not_changed(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with local_server.serve_registry(buses.BusLocation("embedded:", tmp_path / "registry")) as registry:

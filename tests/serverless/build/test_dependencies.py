@@ -228,11 +228,11 @@ async def test_the_build_of_a_package_cannot_read_the_data_directory(process: Pr
 
 
 async def test_only_what_no_version_needs_is_collected_after_a_day(process: Process) -> None:
-    kept = await lock(process, {**OLD, "requirements.txt": f"{LOCAL_INDEX}greeting"})
-    await installation.install(process, kept)
-    directories, digests = list_installed(process), {kept.code.digest, kept.code.lock_digest}
+    live = await lock(process, {**OLD, "requirements.txt": f"{LOCAL_INDEX}greeting"})
+    await installation.install(process, live)
+    directories, digests = list_installed(process), {live.code.digest, live.code.lock_digest}
     await installation.install(process, await lock(process, {**NEW, "requirements.txt": f"{LOCAL_INDEX}greeting"}))
-    await catalog.STORE.write(process, catalog.VERSIONS.put("shop/1", kept))
+    await catalog.STORE.write(process, catalog.VERSIONS.put("shop/1", live))
     report = await garbage_collection.collect(process, [capability])
     assert (report.objects, report.directories) == ({}, 0)
 

@@ -174,7 +174,7 @@ def _check_constraints(lock: Lock, constraints: Iterable[system_packages.Constra
 
 
 def _create_environment(target: Path, links: list[Path], path_lines: list[str]) -> None:
-    interpreter = Path(sys.executable).resolve()
+    interpreter = Path(vars(sys)["_base_executable"]).resolve()  # as the module venv; sys.executable may be a copy
     (target / "bin").mkdir(parents=True)
     (target / "bin" / "python").symlink_to(interpreter)
     (target / "pyvenv.cfg").write_text(f"home = {interpreter.parent}\ninclude-system-site-packages = false\n")

@@ -62,10 +62,12 @@ def read_settings(environ: Mapping[str, str], project_options: Sequence[str]) ->
 
 
 def _read_pip_settings(environ: Mapping[str, str], home: Path, config_home: Path) -> dict[str, str]:
-    files = [Path("/etc/xdg/pip"), Path("/etc"), home / ".pip", config_home / "pip", Path(sys.prefix)]
+    files = [
+        f"{parent}/pip.conf" for parent in ("/etc/xdg/pip", "/etc", home / ".pip", config_home / "pip", sys.prefix)
+    ]
     named_file = environ.get("PIP_CONFIG_FILE", "")
     parser = configparser.RawConfigParser()
-    for path in () if named_file == os.devnull else (*(directory / "pip.conf" for directory in files), named_file):
+    for path in [] if named_file == os.devnull else [*files, named_file]:
         with contextlib.suppress(configparser.Error, UnicodeError):
             parser.read(path)
     sections = [section for section in ("global", "install") if parser.has_section(section)]

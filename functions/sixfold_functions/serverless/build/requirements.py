@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
-import platform
 import re
+import sys
 import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -265,7 +265,7 @@ class _Reader:
 
 
 def _check_python(specifier: str) -> None:
-    running = platform.python_version()
+    running = ".".join(map(str, sys.version_info[:3]))
     try:
         is_met = SpecifierSet(specifier).contains(running, prereleases=True)
     except InvalidSpecifier as error:

@@ -54,14 +54,14 @@ def collect(sixfold_extras: tuple[str, ...] = (), others: tuple[str, ...] = ()) 
     for extra in set(sixfold_extras).difference(known_extras):
         raise BuildError(f"Sixfold has no extra {extra!r}; expected one of {', '.join(known_extras)}")
     pending = [(name, "", "") for name in (SIXFOLD, *others)] + [(SIXFOLD, extra, extra) for extra in sixfold_extras]
-    seen: set[tuple[str, str]] = set()
+    visited: set[tuple[str, str]] = set()
     packages: dict[str, Package] = {}
     constraints: dict[str, Constraint] = {}
     while pending:
         name, extra, sixfold_extra = pending.pop(0)
-        if (name, extra) in seen:
+        if (name, extra) in visited:
             continue
-        seen.add((name, extra))
+        visited.add((name, extra))
         distribution = _find_distribution(name, sixfold_extra)
         packages[name] = Package(name, distribution.version, _list_paths(name, distribution))
         for requirement in _select_requirements(distribution.requires or (), extra):

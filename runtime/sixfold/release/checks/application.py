@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from sixfold import encryption, errors, extras, key_by, topic_checks, topics
+from sixfold.bus.base import TopicSpec
 from sixfold.cli import user_code
 from sixfold.functions import AnyFunction, DuplicateFunctionError
 from sixfold.process import Process
@@ -69,7 +70,7 @@ class Checks:
 
     async def check_topics(self, process: Process) -> Report:
         bus = process.require_bus()
-        existing = {}
+        existing: dict[str, TopicSpec] = {}
         for function in self._consumers:
             await bus.count_partitions(topics.list_topic_names(topics.list_uses(function)))  # fails without access
             existing |= await topic_monitor.fetch_used_topics(bus, function)
