@@ -91,7 +91,7 @@ class System:
         )
         printed, errors = await child.communicate()
         if child.returncode:
-            raise SideError(f"sixfold {' '.join(args)}: {(errors or printed).decode(errors='replace')[-2000:]}")
+            raise SideError(f"sixfold {' '.join(args)}: {(errors + printed).decode(errors='replace')[-2000:]}")
         return json.loads(printed.splitlines()[-1])
 
     def api(self) -> Api:

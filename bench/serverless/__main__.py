@@ -20,10 +20,11 @@ from bench.broker import Broker, create_directory
 from bench.runtime import scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
-from bench.serverless import packages, releases
+from bench.serverless import packages, releases, sleeping
 
 ROUNDS = 7
 PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = (
+    sleeping.measure,
     releases.measure,
     packages.measure,
 )
