@@ -56,6 +56,8 @@ class Service:
     """A path in the data directory. The supervisor starts the service only if this file exists."""
     bus: bool
     """False for a process without access to the bus, for example a deployment agent."""
+    starts_last: bool
+    """Whether it starts when the gateway and the functions are ready, and ends before they are asked to stop."""
     outside_home: bool
     """Whether it runs only in zones other than the home zone. There it starts before all other processes."""
     stops_after: tuple[str, ...]
@@ -81,6 +83,7 @@ def service(
     preload: str | Sequence[str] = (),
     settings_file: str | None = None,
     bus: bool = True,
+    starts_last: bool = False,
     outside_home: bool = False,
     stops_after: str | Sequence[str] = (),
 ) -> Callable[[Callable[[Process], Awaitable[None]]], Service]:
@@ -116,6 +119,7 @@ def service(
             preload=_to_names(preload),
             settings_file=settings_file,
             bus=bus,
+            starts_last=starts_last or not bus,
             outside_home=outside_home,
             stops_after=_to_names(stops_after),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
@@ -11,14 +12,18 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from tests.runtime.cli.commands import Sixfold
 from tests.serverless.hosts import Host
 from tests.support import leftovers, naming
 from tests.support.waiting import collect, eventually, wait_until_equal
 
 from sixfold.bus.base import Consumer, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.partitioner import select_partition
+from sixfold.cli.functions import read_latest_reports
+from sixfold.gateway.function_status import summarize_reports
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.host import checks, fork_server
 from sixfold_functions.serverless.isolation import launch
 from sixfold_functions.serverless.model import Canary, Declaration, Version
 
@@ -50,6 +55,13 @@ async def count(order: Placed, ctx: Context) -> None:
     totals.put(order.customer, total)
     ctx.emit(Counted(customer=order.customer, total=total, label=label()))
 """
+LATE_IMPORTS = """
+import sys
+preloaded = set()
+os.register_at_fork(after_in_child=lambda: preloaded.update(sys.modules))
+label = lambda: " ".join(["one", *(name for name in sys.modules.keys() - preloaded if "sixfold" in name or "kafka" in name)])
+"""
+"""Adds to the label what the worker has imported after its fork, because that would slow down each cold start."""
 embedded_only = pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
 
 
@@ -72,7 +84,7 @@ class Shop:
 
     async def publish_version(self, label: str, prelude: str = "", *, options: str = "", workers: int = 1) -> Version:
         names = {"orders": self.orders, "counts": self.counts, "function": self.function}
-        declaration = Declaration(name=self.function, topics=(self.orders,), workers_min=workers, workers_max=workers)
+        declaration = Declaration(name=self.function, topics=(self.orders,), workers_min=workers, workers_max=workers or 1)
         source = SOURCE.format(label=label, prelude=prelude, options=options, **names)
         return await self.host.publish_version(source, [declaration])
 
@@ -88,6 +100,10 @@ class Shop:
             count.label
             for count in sorted(counts, key=lambda count: select_partition(count.customer.encode(), PARTITIONS))
         ]
+
+    async def summarize(self) -> tuple[str, str]:
+        """Returns the status and its reason, as `sixfold status` shows them."""
+        return summarize_reports((await read_latest_reports(self.host.process)).get(self.function, []))
 
     async def wait_for_pid(self, *, other_than: int = 0) -> int:
         """Returns the pid of the first worker, once it runs."""
@@ -113,7 +129,7 @@ def read_parent(pid: int) -> int:
 
 async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_state(shop: Shop) -> None:
     host = shop.host
-    first, second = await shop.publish_version("one"), await shop.publish_version("two")
+    first, second = await shop.publish_version("one", LATE_IMPORTS), await shop.publish_version("two")
     await host.release(first)
     assert await shop.order() == ["one", "one", "one"]
     first_server = read_parent(await shop.wait_for_pid())
@@ -134,6 +150,10 @@ async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_s
 async def test_work_continues_after_a_kill_of_a_worker_of_its_fork_server_and_of_the_host(shop: Shop) -> None:
     """On Kafka, each wait is shorter than the session of a killed member, even of one whose name is not used again."""
     host = shop.host
+
+    async def has_one_report() -> bool:
+        return len((await read_latest_reports(host.process))[shop.function]) == 1
+
     await host.release(await shop.publish_version("one"))
     await host.release(await shop.publish_version("two"))  # its worker has the second name
     for find_victim in (lambda pid: pid, read_parent):
@@ -149,6 +169,7 @@ async def test_work_continues_after_a_kill_of_a_worker_of_its_fork_server_and_of
     await eventually(lambda: not leftovers.is_alive(pid) and not leftovers.is_alive(server), "no orphan is left")
     await host.start()
     assert await shop.order() == ["two"] * PARTITIONS
+    await eventually(has_one_report, "the reports of the killed workers have ended", 20)
 
 
 BROKEN_RESOURCE = """
@@ -180,9 +201,17 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     assert reason in status.problem
     assert (status.applied_revision, status.wanted_revision, status.workers[0].pid) == (1, 2, pid)
     assert await shop.order() == ["one"] * PARTITIONS
+    await wait_until_equal(shop.summarize, ("halted", status.problem))
+    assert (await read_latest_reports(host.process))[shop.function][-1].tables == ["totals"]
+    [problem] = [problem async for problem in checks.check_functions(host.process)]
+    assert reason in problem.description
+    printed = await asyncio.to_thread(Sixfold(host.process.data_dir).run_ok, "logs", shop.function)
+    assert reason in printed
 
     await host.release(first)
     assert not (await host.wait_for(shop.function, lambda status: len(status.workers) == 1)).problem
+    await wait_until_equal(shop.summarize, ("ok", ""))
+    assert not [problem async for problem in checks.check_functions(host.process)]
 
 
 @embedded_only
@@ -211,6 +240,34 @@ async def test_workers_do_not_share_what_the_import_has_created(shop: Shop, prel
 
     assert len(set(await shop.order())) == PARTITIONS
     assert re.findall("the import has left (.*), so", shop.host.read_logs("forkserver.*")) == [cause] * bool(cause)
+
+
+@pytest.mark.long
+@embedded_only
+async def test_an_unused_fork_server_ends_and_is_started_again(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    version = await host.publish_version("from sixfold import App, Event\nclass A(Event): a: int\napp = App('shop', events=[A])", [])
+    monkeypatch.setenv(fork_server.IDLE_VARIABLE, "0.01")
+    pool = await host.process.resources.get(fork_server.ForkServerPool)
+    async with pool.acquire(version) as first, pool.acquire(version) as same:
+        assert same is first
+    await eventually(lambda: first.server.returncode is not None, "the fork server ends")
+    async with pool.acquire(version) as second:
+        assert second.server.returncode is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bus_location", [pytest.param("kafka", marks=pytest.mark.kafka)], indirect=True)
+async def test_doctor_warns_of_a_group_delay_only_if_a_function_can_sleep(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = shop.host
+    assert await host.process.require_bus().read_broker_setting(checks.GROUP_DELAY) is not None
+    monkeypatch.setattr(checks, "GROUP_DELAY", "group.min.session.timeout.ms")  # which no broker sets to 0
+    for workers_min, warnings in ((1, 0), (0, 1)):
+        version = await shop.publish_version("one", workers=workers_min)
+        await host.release(version)
+        problems = [problem async for problem in checks.check_functions(host.process)]
+        assert [problem.is_warning and shop.function in problem.description for problem in problems] == [True] * warnings
 
 
 @embedded_only

@@ -14,6 +14,7 @@ __all__ = ["host", "release"]
     reads=("serverless.catalog", "serverless.status"),
     writes="serverless.status",
     preload="sixfold_functions.serverless.host.service",
+    starts_last=True,  # released functions use KMS and the gateway
 )
 async def host(process: Process) -> None:
     """Runs the workers of released functions, each version in its sandbox, and replaces them after a release.

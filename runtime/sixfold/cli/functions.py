@@ -209,7 +209,9 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
         if has_ended and not include_ended:
             continue
         for function in report.functions:
-            by_name.setdefault(function.function, []).append(function)
+            reports = by_name.setdefault(function.function, [])
+            # Callers take the declaration from the last report. The host lacks it for a function that cannot start.
+            reports.insert(len(reports) if function.timeout_s else 0, function)
     return by_name
 
 

@@ -163,7 +163,7 @@ def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]
     return ProcessSpec(
         name=format_instance_name(service, options),
         command=(*program, *args),
-        stage=-1 if service.outside_home else 0 if service.bus else 1,
+        stage=-1 if service.outside_home else 1 if service.starts_last else 0,
         stops_after=service.stops_after,
     )
 

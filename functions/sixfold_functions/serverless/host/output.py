@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import contextlib
 import os
 from pathlib import Path
 
@@ -13,6 +14,12 @@ _CHUNK_BYTES = 64 * 1024
 _DRAIN_CHUNKS_MAX = 16
 """A pipe holds at most 1 MiB. More would come from a process that is still writing."""
 _TAIL_CHARS = 4096
+
+
+def append_line(log_dir: Path, name: str, text: str) -> None:
+    """Adds a line to the log `name`, for a process that cannot write it itself."""
+    with contextlib.suppress(OSError), contextlib.closing(logs.BoundedFile(log_dir / f"{name}{logs.SUFFIX}")) as file:
+        file.write(f"{text}\n")
 
 
 class Output:

@@ -22,7 +22,9 @@ from sixfold_functions import sandbox
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
+from sixfold_functions.serverless.host.reports import end_reports
 from sixfold_functions.serverless.host.waker import Waker
+from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
 from sixfold_functions.serverless.isolation import launch, role
 from sixfold_functions.serverless.model import FunctionStatus, Sleep
@@ -61,14 +63,16 @@ class Host:
         self._group_tasks: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self.waker = Waker(process.require_bus(), process.clock)
-        self._sleeping_counters: list[Counters] = []
+        self._counters: list[Counters] = []
         waker_process = dataclasses.replace(process, name=f"{process.name}.waker")
-        self.reporter = Reporter(waker_process, self._sleeping_counters, refresh=self._collect_counters)
-        """Publishes the metrics of the sleeping functions, so that they do not count as missing."""
+        self.reporter = Reporter(waker_process, self._counters, refresh=self._collect_counters)
+        """Publishes the metrics of the functions that sleep or cannot run, because no worker reports them."""
         self._sleeping_at_stop: dict[str, FunctionStatus] = {}
 
     async def follow_catalog(self) -> None:
         """Applies the catalog now and after each change, until cancelled. Raises BusError."""
+        if not self.groups:
+            await self._end_earlier_reports()
         await self._apply_catalog()
         self._process.ready()
         partition = TopicPartition(STORE.topic.name, 0)
@@ -107,6 +111,12 @@ class Host:
         except (TimeoutError, BusError) as error:
             structlog.get_logger().info("the last status was not stored", action="status.missed", reason=str(error))
 
+    async def _end_earlier_reports(self) -> None:
+        """Ends the reports of the workers that were killed with the last process of the host."""
+        statuses = (await STATUS.read(self._process))[FUNCTIONS].values()
+        if prefixes := {f"{PREFIX}.{status.function}" for status in statuses if status.workers}:
+            await end_reports(self._process, lambda name: name.rpartition(".")[0] in prefixes)
+
     async def _apply_catalog(self) -> None:
         stored = (await STATUS.read(self._process))[FUNCTIONS]
         self._workloads = list_workloads(await STORE.read(self._process))
@@ -136,7 +146,7 @@ class Host:
         del self.groups[group.workload.function]
 
     def _collect_counters(self) -> None:
-        self._sleeping_counters[:] = [group.counters for group in self.groups.values() if group.counters is not None]
+        self._counters[:] = filter(None, (group.get_counters() for group in self.groups.values()))
 
     async def _write_status(self) -> None:
         stored = await STATUS.read(self._process)

@@ -15,12 +15,16 @@ from sixfold.process import Process
 from sixfold.release.protocol import Failed, WorkerArguments, WorkerMessage
 from sixfold.supervisor import spawn
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
+from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
+from sixfold.telemetry import logs
 from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
 from sixfold_functions.serverless.host.members import Members
 from sixfold_functions.serverless.isolation.launch import Launch
+from sixfold_functions.serverless.host.output import append_line
+from sixfold_functions.serverless.host.reports import end_reports
 from sixfold_functions.serverless.model import WorkerStatus
 
 PREFIX = "released"
@@ -81,6 +85,7 @@ class Worker:
         self.load: Load | None = None
         """The last report of its running process."""
         self._on_load = on_load
+        self._process = process
         self._pool = pool
         self._members = members
         self._on_change = on_change
@@ -152,7 +157,9 @@ class Worker:
 
     def _on_child_change(self, child: Child) -> None:
         self.has_been_ready |= child.state is ChildState.RUNNING
-        self._crashes += child.state is ChildState.WAITING
+        if child.state is ChildState.WAITING:
+            self._crashes += 1
+            append_line(self._process.data_dir / logs.DIRECTORY, self.name, f"will be restarted: {child.status().reason}")
         self._on_change()
 
     async def spawn(self, launch: spawn.Launch) -> spawn.ChildProcess:
@@ -215,6 +222,8 @@ class Worker:
         self._members.mark_ended(self.slot)
         with contextlib.suppress(BusError):  # the next start of a worker tries again
             await self._members.remove_ended()
+        if code not in (0, FINISHED_CODE):
+            await end_reports(self._process, lambda name: name == self.name)
         return code
 
     def _on_message(self, message: WorkerMessage) -> None:

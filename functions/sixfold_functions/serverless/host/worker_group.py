@@ -11,6 +11,7 @@ import structlog
 from sixfold.bus.base import BusError
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
+from sixfold.topics import TICKS
 from sixfold_functions.serverless.host.autoscaler import Autoscaler, create_counters
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
@@ -44,7 +45,7 @@ class WorkerGroup:
         self._on_change = on_change
         self._applied_revision = 0
         self._changed = asyncio.Event()
-        self.counters: Counters | None = None
+        self._counters: Counters | None = None
         """The function's metrics, from the start of a sleep until a worker reports them again."""
         self._autoscaler = Autoscaler(process, workload.function, waker, self._changed.set)
         if sleep is not None:
@@ -89,6 +90,14 @@ class WorkerGroup:
             problem=next(filter(None, problems), ""),
         )
 
+    def get_counters(self) -> Counters | None:
+        """Returns what the host reports for the function: that it sleeps, or has a problem. Otherwise returns None."""
+        if not (problem := self.get_status().problem):
+            return self._counters
+        declaration = self.workload.specs[0].declaration
+        topics = [topic for topic in declaration.topics if topic != TICKS.name]
+        return Counters(declaration.name, halted=problem, topics=topics, dead_letter_topic=declaration.dead_letter_topic)
+
     async def _prepare_autoscaler(self) -> None:
         try:
             await self._autoscaler.prepare()
@@ -105,9 +114,9 @@ class WorkerGroup:
     def _update_counters(self) -> None:
         sleep = self._autoscaler.sleep
         if sleep is not None and sleep.idle is not None:
-            self.counters = create_counters(self.workload.function, sleep.idle)
+            self._counters = create_counters(self.workload.function, sleep.idle)
         elif any(worker.is_running for worker in self.workers):
-            self.counters = None
+            self._counters = None
 
     def _on_load(self, spec: WorkerSpec) -> None:
         loads = [worker.load for worker in self._list_active(spec) if worker.load is not None]
