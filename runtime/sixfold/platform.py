@@ -301,9 +301,14 @@ def open_process(pid: int) -> int:
 
 
 def read_process_id(descriptor: int) -> int:
-    """Returns the pid, in this process's namespace, of a process from `open_process`; -1 if it has been reaped."""
-    lines = Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines()
-    return next((int(line.split()[1]) for line in lines if line.startswith("Pid:")), -1)
+    """Returns the pid, in this process's namespace, of a process from `open_process`; -1 if it has been reaped.
+
+    Raises OSError if `descriptor` is something else.
+    """
+    for line in Path(f"/proc/self/fdinfo/{descriptor}").read_text().splitlines():
+        if line.startswith("Pid:"):
+            return int(line.split()[1])
+    raise OSError(errno.EBADF, "expected the descriptor of a process, found another one")
 
 
 def signal_process(descriptor: int, number: int) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold.process import Process
@@ -31,7 +32,6 @@ from sixfold_functions.serverless.model import (
     FunctionStatus,
     Version,
 )
-from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 

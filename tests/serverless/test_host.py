@@ -84,7 +84,9 @@ class Shop:
 
     async def publish_version(self, label: str, prelude: str = "", *, options: str = "", workers: int = 1) -> Version:
         names = {"orders": self.orders, "counts": self.counts, "function": self.function}
-        declaration = Declaration(name=self.function, topics=(self.orders,), workers_min=workers, workers_max=workers or 1)
+        declaration = Declaration(
+            name=self.function, topics=(self.orders,), workers_min=workers, workers_max=workers or 1
+        )
         source = SOURCE.format(label=label, prelude=prelude, options=options, **names)
         return await self.host.publish_version(source, [declaration])
 
@@ -147,8 +149,27 @@ async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_s
     assert await host.process.require_bus().list_members(shop.function) == []
 
 
+@pytest.mark.parametrize(
+    "bus_location",
+    [pytest.param("embedded", marks=pytest.mark.long), pytest.param("kafka", marks=pytest.mark.kafka)],
+    indirect=True,
+)
 async def test_work_continues_after_a_kill_of_a_worker_of_its_fork_server_and_of_the_host(shop: Shop) -> None:
     """On Kafka, each wait is shorter than the session of a killed member, even of one whose name is not used again."""
+    await kill_each_process(shop)
+
+
+@pytest.mark.long
+@embedded_only
+@pytest.mark.usefixtures("bubblewrap_fails")
+async def test_a_kill_leaves_no_orphan_without_a_sandbox(shop: Shop) -> None:
+    await shop.host.stop()
+    await shop.host.start()  # with the PATH of the fixture
+    await kill_each_process(shop)
+    assert read_parent(read_parent(await shop.wait_for_pid())) == shop.host.pid
+
+
+async def kill_each_process(shop: Shop) -> None:
     host = shop.host
 
     async def has_one_report() -> bool:
@@ -169,6 +190,7 @@ async def test_work_continues_after_a_kill_of_a_worker_of_its_fork_server_and_of
     await eventually(lambda: not leftovers.is_alive(pid) and not leftovers.is_alive(server), "no orphan is left")
     await host.start()
     assert await shop.order() == ["two"] * PARTITIONS
+    assert await shop.wait_for_pid(other_than=pid)
     await eventually(has_one_report, "the reports of the killed workers have ended", 20)
 
 
@@ -245,7 +267,9 @@ async def test_workers_do_not_share_what_the_import_has_created(shop: Shop, prel
 @pytest.mark.long
 @embedded_only
 async def test_an_unused_fork_server_ends_and_is_started_again(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    version = await host.publish_version("from sixfold import App, Event\nclass A(Event): a: int\napp = App('shop', events=[A])", [])
+    version = await host.publish_version(
+        "from sixfold import App, Event\nclass A(Event): a: int\napp = App('shop', events=[A])", []
+    )
     monkeypatch.setenv(fork_server.IDLE_VARIABLE, "0.01")
     pool = await host.process.resources.get(fork_server.ForkServerPool)
     async with pool.acquire(version) as first, pool.acquire(version) as same:
@@ -267,9 +291,12 @@ async def test_doctor_warns_of_a_group_delay_only_if_a_function_can_sleep(
         version = await shop.publish_version("one", workers=workers_min)
         await host.release(version)
         problems = [problem async for problem in checks.check_functions(host.process)]
-        assert [problem.is_warning and shop.function in problem.description for problem in problems] == [True] * warnings
+        assert [problem.is_warning and shop.function in problem.description for problem in problems] == [
+            True
+        ] * warnings
 
 
+@pytest.mark.long
 @embedded_only
 async def test_a_deleted_application_leaves_no_process_status_or_data(shop: Shop) -> None:
     host, version = shop.host, await shop.publish_version("one")

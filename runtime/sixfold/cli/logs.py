@@ -40,7 +40,8 @@ class Level(enum.Enum):
 def logs(
     ctx: typer.Context,
     names: Annotated[
-        list[str] | None, typer.Argument(help="Your functions, names of processes, or their beginnings: volume.storage.a")
+        list[str] | None,
+        typer.Argument(help="Your functions, names of processes, or their beginnings: volume.storage.a"),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new lines; stop with Ctrl-C.")] = False,
     count: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of last lines to print.")] = 100,

@@ -35,6 +35,7 @@ IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
 _MODULE = "sixfold.release.fork_server"
 _STATUS_BYTES_MAX = 1024
+_STATUS_TIMEOUT_S = 5.0
 _STOP_TIMEOUT_S = 1.0
 
 
@@ -59,15 +60,14 @@ class ForkedChild:
         self._exit = asyncio.create_task(self._wait_for_exit(status), name=f"exit of {self.pid}")
 
     async def _wait_for_exit(self, status: socket.socket) -> int:
+        await _wait_until_readable(self._descriptor)
+        self.limit.close()
         with status:
             try:
-                code = int(await asyncio.get_running_loop().sock_recv(status, _STATUS_BYTES_MAX))
-            except (OSError, ValueError):  # the fork server has ended
+                async with asyncio.timeout(_STATUS_TIMEOUT_S):
+                    code = int(await asyncio.get_running_loop().sock_recv(status, _STATUS_BYTES_MAX))
+            except (OSError, ValueError):  # the fork server has ended, or does not respond
                 code = -signal.SIGKILL
-        self.limit.close()
-        with contextlib.suppress(ProcessLookupError):
-            platform.signal_process(self._descriptor, signal.SIGKILL)
-        await _wait_until_readable(self._descriptor)
         os.close(self._descriptor)
         self.channel.end_input()
         self.output.close()
@@ -128,7 +128,7 @@ class ForkServer:
         """Forks a process that calls `entry`, a `module:function`, with `argument` as JSON and with its `Channel`.
 
         Its output goes to the log `name`. It gets `descriptors`, each with its number in the variable of that name.
-        Raises StartError.
+        Raises StartError and OSError.
         """
         request = spawn.ForkRequest(
             name=name,

@@ -38,4 +38,6 @@ async def end_reports(process: Process, has_ended: Callable[[str], bool]) -> Non
             ended = [msgspec.structs.replace(report, stopped=True) for report in newest.values() if not report.stopped]
             await Publisher(bus, source=f"/processes/{process.name}", clock=process.clock).publish(*ended)
     except (TimeoutError, BusError) as error:
-        structlog.get_logger().info("reports of killed workers were not ended", action="report.missed", reason=str(error))
+        structlog.get_logger().info(
+            "reports of killed workers were not ended", action="report.missed", reason=str(error)
+        )

@@ -22,9 +22,9 @@ from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
 from sixfold_functions.serverless.host.members import Members
-from sixfold_functions.serverless.isolation.launch import Launch
 from sixfold_functions.serverless.host.output import append_line
 from sixfold_functions.serverless.host.reports import end_reports
+from sixfold_functions.serverless.isolation.launch import Launch
 from sixfold_functions.serverless.model import WorkerStatus
 
 PREFIX = "released"
@@ -159,7 +159,9 @@ class Worker:
         self.has_been_ready |= child.state is ChildState.RUNNING
         if child.state is ChildState.WAITING:
             self._crashes += 1
-            append_line(self._process.data_dir / logs.DIRECTORY, self.name, f"will be restarted: {child.status().reason}")
+            append_line(
+                self._process.data_dir / logs.DIRECTORY, self.name, f"will be restarted: {child.status().reason}"
+            )
         self._on_change()
 
     async def spawn(self, launch: spawn.Launch) -> spawn.ChildProcess:

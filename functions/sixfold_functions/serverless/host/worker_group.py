@@ -96,7 +96,9 @@ class WorkerGroup:
             return self._counters
         declaration = self.workload.specs[0].declaration
         topics = [topic for topic in declaration.topics if topic != TICKS.name]
-        return Counters(declaration.name, halted=problem, topics=topics, dead_letter_topic=declaration.dead_letter_topic)
+        return Counters(
+            declaration.name, halted=problem, topics=topics, dead_letter_topic=declaration.dead_letter_topic
+        )
 
     async def _prepare_autoscaler(self) -> None:
         try:
