@@ -10,6 +10,7 @@ from docs.reference.markdown import HEAD, code_list, table
 
 from sixfold.capability import Capability, load_services
 from sixfold.catalog import load_catalog, load_functions
+from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import Event
 from sixfold_functions.volume.protocol import placement
 
@@ -131,7 +132,8 @@ def iter_handlers(capability: Capability) -> Iterator[Handler]:
     for function in load_functions(capability):
         reads = _list_topics((*function.on, *function.reads))
         writes = _list_topics((*function.emits, *function.replies))
-        yield Handler(function.name, "function", function.handler.__name__, function.summary, reads, writes)
+        code = function.workflow.body if isinstance(function, WorkflowFunction) else function.handler
+        yield Handler(function.name, "function", code.__name__, function.summary, reads, writes)
     for service in load_services(capability):
         reads, writes = list(service.reads), list(service.writes)
         yield Handler(service.name, "service", service.run.__name__, service.summary, reads, writes)

@@ -90,8 +90,9 @@ def test_any_damage_gives_a_definition_or_a_message(noise: str, start: int, leng
 
 def test_the_documented_files_are_pipelines_and_a_matrix_runs_in_parallel() -> None:
     page = (Path(__file__).parents[3] / "docs" / "services" / "pipelines.md").read_text()
-    smallest, complete = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    smallest, complete, release = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
     assert [action.name for action in parse(smallest).iter_actions()] == ["source", "test"]
+    assert parse(release).stages[1].actions[0].configuration == {"EntryPoint": "app.py", "Canary": "10m"}
     orders = [(action.name, action.run_order) for action in parse(complete).stages[1].actions]
     assert orders == [("test-3.11", 1), ("test-3.12", 1), ("package", 1), ("scan", 2), ("jenkins", 3)]
     assert [key for key in definition._BUILD if f"{key}:" not in complete] == []
