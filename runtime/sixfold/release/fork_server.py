@@ -132,13 +132,13 @@ def _serve(host: socket.socket) -> spawn.ForkRequest | None:
 
 
 def _fork(status: socket.socket) -> int | None:
-    """Returns the child's pid, and 0 in the child. If the fork fails, reports that on `status` and returns None."""
+    """Returns the child's pid, and 0 in the child. If the fork fails, closes `status` and returns None."""
     sys.stdout.flush()
     try:
         return os.fork()
     except OSError as error:
-        with status, contextlib.suppress(OSError):
-            status.send(f"no process can be forked: {error}".encode())
+        sys.stderr.write(f"no process can be forked: {error}\n")
+        status.close()
         return None
 
 

@@ -7,9 +7,8 @@ import msgspec
 from sixfold.bus.base import Placement
 from sixfold.worker.load import Load
 
-FORKED = b"forked"
-"""The fork server's first message about a child, with a descriptor of the process. The second is the exit code. Any
-other first message is the reason why it could not fork."""
+FORKED = b"+"
+"""What the fork server sends first about a child, with a descriptor of the process. The exit code follows as text."""
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):

@@ -86,7 +86,8 @@ def test_a_process_can_parse_its_planned_command() -> None:
             if "sixfold" not in spec.command:  # a service with a module of its own
                 continue
             read = plan.parse_command(spec.command[spec.command.index("sixfold") + 1 :])
-            has_bus = spec.stage == 0
+            service = catalog.find_service(read.name)
+            has_bus = service is None or service.bus
             assert read.data_dir == settings.data_dir
             assert (read.bus_url, read.apps) == ((settings.bus_url, settings.apps) if has_bus else (None, ()))
             assert read.only == settings.only

@@ -140,8 +140,8 @@ class ForkServer:
             descriptors=(channels.VARIABLE, *descriptors),
         )
         with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
-            status, server_status = _create_socket_pair(own_ends, other_ends, socket.SOCK_SEQPACKET)
-            end, child_end = _create_socket_pair(own_ends, other_ends, socket.SOCK_STREAM)
+            status, server_status = _create_socket_pair(own_ends, other_ends)
+            end, child_end = _create_socket_pair(own_ends, other_ends)
             output = own_ends.enter_context(contextlib.closing(Output(self._log_dir, name)))
             writer = other_ends.enter_context(output.writer).fileno()
             passed = [server_status.fileno(), writer, writer, child_end.fileno(), *descriptors.values()]
@@ -150,7 +150,7 @@ class ForkServer:
                     await self._send(request, passed)
                     other_ends.close()
                     await _wait_until_readable(status.fileno())
-                message, received, _, _ = socket.recv_fds(status, _STATUS_BYTES_MAX, 1)
+                message, received, _, _ = socket.recv_fds(status, len(FORKED), 1)
             except OSError as error:  # also the timeout
                 self._kill()
                 raise StartError(f"the fork server does not respond: {type(error).__name__} {error}") from error
@@ -158,7 +158,7 @@ class ForkServer:
                 os.set_inheritable(descriptor, False)
                 own_ends.callback(os.close, descriptor)
             if message != FORKED or not received:
-                raise StartError(message.decode(errors="replace") or "the fork server has ended")
+                raise StartError("the fork server has ended or cannot fork; see `sixfold logs forkserver`")
             forked = ForkedChild(received[0], status, channels.Channel(end), output, self._limit.create_separate())
             own_ends.pop_all()
             return forked
@@ -185,7 +185,7 @@ async def _open_fork_server(process: Process, version: Version) -> AsyncIterator
         output = stack.enter_context(contextlib.closing(Output(log_dir, name)))
         with output.writer, contextlib.ExitStack() as other_ends:
             own_ends = stack.enter_context(contextlib.ExitStack())
-            channel, server_end = _create_socket_pair(own_ends, other_ends, socket.SOCK_STREAM)
+            channel, server_end = _create_socket_pair(own_ends, other_ends)
             server = await spawn.ExecSpawner().spawn(
                 spawn.Launch(
                     name=name,
@@ -332,10 +332,10 @@ def read_timeout_s(environ: Mapping[str, str], variable: str, default_s: float) 
 
 
 def _create_socket_pair(
-    own_ends: contextlib.ExitStack, other_ends: contextlib.ExitStack, kind: int
+    own_ends: contextlib.ExitStack, other_ends: contextlib.ExitStack
 ) -> tuple[socket.socket, socket.socket]:
     """Returns this process's end, which does not block, and the other one's. Each is closed by its stack."""
-    own_end, other_end = socket.socketpair(type=kind)
+    own_end, other_end = socket.socketpair()
     own_end.setblocking(False)
     return own_ends.enter_context(own_end), other_ends.enter_context(other_end)
 
