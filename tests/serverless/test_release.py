@@ -103,8 +103,10 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
     body = {"entry_point": "app.py", "archive": base64.b64encode(client.pack(project.file).data).decode()}
     users = open_iam(sixfold)
     users.create_user(UserName="ann")
-    allowed = {"Action": "lambda:*", "Resource": client.format_arn("ann")}
+    allowed = {"Action": ["lambda:*", client.RELEASE_MODULE], "Resource": client.format_arn("ann")}
     users.put_user_policy(UserName="ann", PolicyName="own", PolicyDocument=policy(allowed))
+    only_lambda = {"Action": "lambda:*", "Resource": client.format_arn("cy")}
+    users.put_user_policy(UserName="ann", PolicyName="lambda", PolicyDocument=policy(only_lambda))
     key = users.create_access_key(UserName="ann")["AccessKey"]
     signature = Signature(key["AccessKeyId"], key["SecretAccessKey"])
     url = f"{users.meta.endpoint_url}/applications"
@@ -114,11 +116,12 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
             http.get("/bob/releases/1"),
             http.delete("/bob"),
             http.post("/bob/releases", json=body),
+            http.post("/cy/releases", json=body),
             http.post("/bob/rollback"),
             http.post("/bob/promotion"),
             http.post("/ann/releases", json={**body, "role": "admin"}),
         ]
-        assert [response.status_code for response in denied] == [403] * 7
+        assert [response.status_code for response in denied] == [403] * 8
         invalid = [{"archive": "AAAA"}, {"memory_mb": 1}, {"canary_s": -1}, {"variables": {"A B": ""}}, {"timeout": 1}]
         assert [http.post("/ann/releases", json=body | change).status_code for change in invalid] == [400] * 5
         assert http.post("/ann/rollback", content=bytes(2000)).status_code == 413
@@ -156,7 +159,8 @@ class Repository:
 
 def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, tmp_path: Path) -> None:
     web = Repository(sixfold, tmp_path, "web")
-    (tmp_path / "policy.json").write_text(policy({"Action": "lambda:*", "Resource": client.format_arn("web")}))
+    allowed = {"Action": ["lambda:*", client.RELEASE_MODULE], "Resource": client.format_arn("web")}
+    (tmp_path / "policy.json").write_text(policy(allowed))
     sixfold.run_ok("role", "create", "web-pipeline", "--for-pipeline", "web", "--policy", str(tmp_path / "policy.json"))
     for options, action in [("application: other", "lambda:CreateFunction"), ("role: admin", "iam:PassRole")]:
         status, summary = web.follow(web.push(systems.format_app("web", options), options, "web-pipeline"))

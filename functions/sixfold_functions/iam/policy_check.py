@@ -30,6 +30,7 @@ _ACTIONS_WITHOUT_OPERATION = (
     "sixfold:GitForcePush",
     "sixfold:GitPostStatus",
     "sixfold:GitProtect",
+    "sixfold:ReleaseModule",
     "sixfold:UseActionType",
     "sts:SetSourceIdentity",
     "sts:TagSession",

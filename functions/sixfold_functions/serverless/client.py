@@ -70,6 +70,8 @@ __all__ = [
     "wait",
 ]
 
+RELEASE_MODULE = "sixfold:ReleaseModule"
+"""A module can write to every topic, also to IAM's. So Lambda's actions alone must not allow its release."""
 _POLL_INTERVAL_S = 0.1
 
 
@@ -154,6 +156,7 @@ async def check_release(call: iam.ApiCall, name: str, options: Options) -> Appli
     catalog = await STORE.read(call.process)
     application = catalog[APPLICATIONS].get(name)
     await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
+    await call.authorize(format_arn(name), action=RELEASE_MODULE, tags=application.tags if application else {})
     if application and options.has_settings:
         await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
     async with _audit_rejection(call, name):

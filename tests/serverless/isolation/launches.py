@@ -58,9 +58,8 @@ async def create_version(process: Process, application: str = NAME, **configurat
     """The version has boto3 and the client of KMS."""
     files = {"probe.py": _PROBE, "requirements.txt": "sixfold[services]"}
     version = await projects.store_version(process, files, application=application, entry_point="probe.py")
-    lock_digest, _ = await installation.lock_dependencies(process, version, None)
-    code = replace(version.code, lock_digest=lock_digest)
-    return replace(version, code=code, configuration=Configuration(**configuration))
+    version, _ = await installation.lock_dependencies(process, version, None)
+    return replace(version, configuration=Configuration(**configuration))
 
 
 @contextlib.asynccontextmanager

@@ -12,11 +12,13 @@ from tests.functions.iam import principals
 from tests.functions.iam.principals import call
 from tests.functions.kms.local_system import System
 from tests.serverless.isolation.launches import ID, NAME, create_role, create_version, start_probe
+from tests.support import projects
 
 from sixfold import platform
 from sixfold_functions.iam import client as iam
 from sixfold_functions.root_key import unseal_secrets
 from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.serverless.build import checks
 from sixfold_functions.serverless.isolation import role
 from sixfold_functions.serverless.isolation.variables import (
     SERVICE_KEY,
@@ -25,9 +27,10 @@ from sixfold_functions.serverless.isolation.variables import (
     decrypt_variables,
     encrypt_variables,
 )
+from sixfold_functions.serverless.model import Configuration
 
 SECRET = "correct-horse-battery"
-VARIABLES = {"PASSWORD": SECRET, "TEXT": 'it\'s "é"\n$HOME', "LD_LIBRARY_PATH": "/opt/own"}
+VARIABLES = {"BANK": SECRET, "TEXT": 'it\'s "é"\n$HOME', "LD_LIBRARY_PATH": "/opt/own"}
 
 
 async def get_code(operation: Awaitable[object]) -> str:
@@ -66,6 +69,14 @@ async def test_only_the_processes_of_the_version_get_its_variables(system: Syste
     (await system.process.resources.get(open_vault)).invalidate()
     with pytest.raises(VariablesError, match="sixfold kms unseal"):
         await decrypt_variables(system.process, version)
+
+
+async def test_an_error_of_the_code_shows_no_variable(system: System) -> None:
+    version = await projects.store_version(system.process, {"app.py": "import os; int(os.environ['BANK'])"})
+    encrypted = await encrypt_variables(system.process, ID, VARIABLES, application=NAME)
+    version = msgspec.structs.replace(version, configuration=Configuration(encrypted_variables=encrypted))
+    (problem,) = (await checks.check(system.process, version, None)).results[-1].problems
+    assert "invalid literal for int() with base 10: '$BANK'" in problem
 
 
 async def test_no_policy_lets_a_user_use_or_choose_the_services_key(system: System) -> None:
