@@ -18,6 +18,10 @@ class FunctionInvocationRequested(Event, topic="lambda.invocations", key="reques
     invoked_at_ms: int
     client_context: str = ""
     """Client context as JSON text; empty if the caller gave none."""
+    qualifier: str = ""
+    """The version or alias that the caller has named."""
+    is_hosted: bool = False
+    """Whether the host of released functions runs the function. Otherwise the process of all functions does."""
 
 
 class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
@@ -48,3 +52,10 @@ class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
     report_failures: bool = False
     on_failure: str = ""
     """Topic for records that could not be handled."""
+    qualifier: str = ""
+    """The version or alias of the function; empty for `$LATEST`."""
+    is_hosted: bool = False
+    """Whether the host of released functions runs the mapping. Otherwise the process of all functions does."""
+    bootstrap_servers: list[str] = msgspec.field(default_factory=list)
+    """The addresses of the bus that the request has named; empty if it has named none."""
+    tags: dict[str, str] = msgspec.field(default_factory=dict)

@@ -22,7 +22,7 @@ from sixfold import errors
 from sixfold.credentials import Principal
 from sixfold.gateway.aws import account, parser, service, validation
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Address, Call, Service
+from sixfold.gateway.aws.service import Address, Call, Handler, Service
 from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold_functions.aws.operation import Access, ApiContext, ApiRequest, LocalOperation, Operation, Result
@@ -71,19 +71,23 @@ class CallRejectedError(errors.UsageError):
 
 def serve(gateway: Gateway, api: Api[D, R]) -> None:
     """Adds `api` to a gateway. Nothing is loaded or read before the first request."""
-    process = gateway.process
-    context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), gateway)
-    handler = functools.partial(_handle, api, context)
     gateway.aws.append(
         Service(
             api.name,
-            dict.fromkeys(api.operations, handler),
+            build_handlers(gateway, api),
             api.declarations,
             addresses=api.addresses,
             validates=api.validate is not None,
             allows_large_bodies=api.allows_large_bodies,
         )
     )
+
+
+def build_handlers(gateway: Gateway, api: Api[D, R]) -> dict[str, Handler]:
+    """Returns the handlers of a gateway for `api`, by operation."""
+    process = gateway.process
+    context = ApiContext(process, api.store, iam.CallRecorder(process, api.source), gateway)
+    return dict.fromkeys(api.operations, functools.partial(_handle, api, context))
 
 
 async def call(process: Process, api: Api[D, R], operation: str, /, **parameters: Any) -> Result:

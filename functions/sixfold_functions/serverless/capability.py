@@ -23,7 +23,7 @@ capability = Capability(
         Store("topic", "serverless.status", "one record for each released function"),
     ),
     garbage="sixfold_functions.serverless.build.retention:find_garbage",
-    routes="sixfold_functions.serverless.release.routes:routes",
+    routes="sixfold_functions.serverless.routes:routes",
     commands=f"{_CLI}:app",
     command_groups={
         "release": (f"{_CLI}:release", "Check your functions, and let the system run them as a new version."),

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from sixfold import service
+from sixfold import Context, PermanentError, Retry, function, service
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
+from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.serverless.release.workflow import release
 
-__all__ = ["host", "release"]
+__all__ = ["host", "invoke", "release"]
 
 
 @service(
     name="serverless.host",
-    reads=("serverless.catalog", "serverless.status"),
+    reads=("serverless.catalog", "serverless.status", "lambda.mappings"),
     writes="serverless.status",
     preload="sixfold_functions.serverless.host.service",
     starts_last=True,  # released functions use KMS and the gateway
@@ -24,3 +26,29 @@ async def host(process: Process) -> None:
     from sixfold_functions.serverless.host.service import run_host
 
     await run_host(process)
+
+
+@function(
+    name="serverless.invoke",
+    on=FunctionInvocationRequested,
+    ordering="none",
+    concurrency=16,
+    retry=Retry(attempts_max=3, backoff_s=60.0, backoff_max_s=120.0),
+    timeout_s=6 * 3600.0,
+)
+async def invoke(invocation: FunctionInvocationRequested, ctx: Context) -> None:
+    """Calls a function of the catalog that a client has invoked asynchronously.
+
+    As on Lambda, a call has three attempts, and waits up to six hours while it is throttled.
+    """
+    if not invocation.is_hosted:
+        return
+    from sixfold.aws_lambda.invoke import InvocationError, check_outcome
+    from sixfold_functions.serverless.invocation import connection
+
+    try:
+        outcome = await connection.call_when_free(ctx.process, invocation)
+    except AwsError as error:
+        is_final = error.code in (connection.THROTTLED, "ResourceNotFoundException")
+        raise (PermanentError if is_final else InvocationError)(f"{invocation.function}: {error.message}") from error
+    check_outcome(invocation.function, outcome)

@@ -1,4 +1,4 @@
-"""Lambda's API in the gateway: Invoke, GetFunction, GetFunctionConfiguration and ListFunctions.
+"""Operations of Lambda's API: Invoke, GetFunction, GetFunctionConfiguration and ListFunctions.
 
 An Invoke call of type `RequestResponse` calls the function immediately. `Event` stores the call in a topic, and the
 process that runs all functions executes it later (`invoke.py`). `DryRun` only checks the parameters. Source: AWS Lambda
@@ -12,38 +12,29 @@ import binascii
 import json
 import math
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from sixfold import clock as clocks
 from sixfold.aws_lambda import invoke
-from sixfold.aws_lambda.execution_environment import ARN_PREFIX, VERSION, format_arn
+from sixfold.aws_lambda.execution_environment import VERSION
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
+from sixfold.aws_lambda.request import (
+    FunctionResource,
+    Reference,
+    Request,
+    Result,
+    authorize_function,
+    get_reference,
+    invalid_parameter_error,
+    select_page,
+)
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.functions import AnyFunction
-from sixfold.gateway.aws import rest
-from sixfold.gateway.aws.account import ACCOUNT
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call
-from sixfold.gateway.routes import BODY_BYTES_MAX as ROUTE_BODY_BYTES_MAX
-from sixfold.gateway.routes import Gateway, Route
+from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
-
-# Errors of Lambda's API in AWS's wording. Their status and structure are in the service's model.
-
-INVALID = "InvalidParameterValueException"
-
-
-def function_not_found_error(name: str) -> AwsError:
-    """The error for an unknown function."""
-    return AwsError("ResourceNotFoundException", f"Function not found: {format_arn(name)}")
-
-
-def invalid_parameter_error(message: str) -> AwsError:
-    """The error for an invalid parameter."""
-    return AwsError(INVALID, message)
-
 
 # Topics of Lambda's API.
 
@@ -64,134 +55,165 @@ SYNC_BYTES_MAX = 6 * 1024 * 1024
 CLIENT_CONTEXT_CHARS_MAX = 3583
 RUNNING_MAX = 64
 """Maximum number of concurrent calls. Further ones are rejected, as by Lambda when its concurrency is exhausted."""
+RUNTIME = f"python{sys.version_info.major}.{sys.version_info.minor}"
+"""Lambda's name for the interpreter that runs all functions."""
+INVOKE_ACTION = "lambda:InvokeFunction"
 
 
-def invoke_routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
-    """Creates the HTTP route for AWS Lambda's Invoke operation. `functions` maps names to the functions to invoke."""
-    handlers = {"Invoke": _Invoker(gateway, functions).handle}
-    return rest.routes(
-        "lambda", handlers, body_bytes_max=ROUTE_BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX
-    )
+async def invoke_function(request: Request) -> Result:
+    """Implements Invoke."""
+    reference = get_reference(request)
+    function = await authorize_function(request, reference, action=INVOKE_ACTION)
+    kind = request.parameters.get("InvocationType", "RequestResponse")
+    process = request.process
+    try:
+        invocation = FunctionInvocationRequested(
+            request_id=request.call.request_id,
+            function=function.name,
+            qualifier=reference.qualifier,
+            is_hosted=function.is_hosted,
+            payload=_decode_payload(request.parameters.get("Payload", b""), kind),
+            client_context=_decode_client_context(request.parameters.get("ClientContext", "")),
+            invoked_at_ms=clocks.now_ms(process.clock),
+        )
+        if kind == "RequestResponse":
+            return await _call(request, function, invocation)
+        await function.check(invocation)
+    except invoke.PayloadError as error:
+        raise AwsError("InvalidRequestContentException", str(error)) from error
+    except invoke.NotInvocableError as error:
+        raise invalid_parameter_error(str(error)) from error
+    if kind == "DryRun":
+        return {"StatusCode": 204}
+    await Publisher(process.require_bus(), source="/lambda", clock=process.clock).publish(invocation)
+    return {"StatusCode": 202}
 
 
-def get_function(name: str, functions: Mapping[str, AnyFunction], qualifier: str = "") -> AnyFunction:
-    """Returns the function for a name or a partial ARN. Raises AwsError (ResourceNotFoundException)."""
-    function_name, _, version = name.removeprefix(f"{ACCOUNT}:").removeprefix("function:").partition(":")
-    if function_name not in functions or (qualifier or version or VERSION) != VERSION:
-        raise function_not_found_error(name)
-    return functions[function_name]
+class _RunningCalls:
+    """Counts the synchronous calls of one gateway."""
+
+    def __init__(self, _process: Process) -> None:
+        self.count = 0
 
 
-class _Invoker:
-    def __init__(self, gateway: Gateway, functions: Mapping[str, AnyFunction]) -> None:
-        self._process = gateway.process
-        self._functions = functions
-        self._running = 0
-        self._publisher = Publisher(self._process.require_bus(), source="/lambda", clock=self._process.clock)
-
-    async def handle(self, call: Call) -> Mapping[str, Any]:
-        """Executes one Invoke call. Raises AwsError."""
-        parameters = call.parameters
-        function = get_function(parameters["FunctionName"], self._functions, parameters.get("Qualifier", ""))
-        kind, payload = parameters.get("InvocationType", "RequestResponse"), parameters.get("Payload", b"")
-        limit = ASYNC_BYTES_MAX if kind == "Event" else SYNC_BYTES_MAX
-        if len(payload) > limit:
-            raise AwsError("RequestTooLargeException", f"The payload has {len(payload)} bytes, the limit is {limit}")
-        client_context = _decode_client_context(parameters.get("ClientContext", ""))
-        try:
-            invoke.check(function, payload, self._process, call.request_id)
-        except invoke.PayloadError as error:
-            raise AwsError("InvalidRequestContentException", str(error)) from error
-        except invoke.NotInvocableError as error:
-            raise invalid_parameter_error(str(error)) from error
-        response: dict[str, Any] = {"ExecutedVersion": VERSION}
-        if kind == "DryRun":
-            return response | {"StatusCode": 204}
-        if kind == "Event":
-            await self._publisher.publish(
-                FunctionInvocationRequested(
-                    request_id=call.request_id,
-                    function=function.name,
-                    payload=payload.decode() or "{}",
-                    client_context="" if client_context is None else json.dumps(client_context),
-                    invoked_at_ms=clocks.now_ms(self._process.clock),
-                )
-            )
-            return response | {"StatusCode": 202}
-        outcome = await self._call(function, payload, call.request_id, client_context)
-        if outcome.error:
-            response["FunctionError"] = outcome.error
-        if parameters.get("LogType") == "Tail":
-            response["LogResult"] = base64.b64encode(outcome.log).decode()
-        return response | {"Payload": outcome.body}
-
-    async def _call(self, function: AnyFunction, payload: bytes, request_id: str, context: Any) -> invoke.Outcome:
-        if self._running >= RUNNING_MAX:
-            raise AwsError("TooManyRequestsException", f"Rate Exceeded: {RUNNING_MAX} calls are already running")
-        self._running += 1
-        try:
-            return await invoke.call(
-                function, payload, process=self._process, request_id=request_id, client_context=context
-            )
-        finally:
-            self._running -= 1
+async def _call(request: Request, function: FunctionResource, invocation: FunctionInvocationRequested) -> Result:
+    running = await request.process.resources.get(_RunningCalls)
+    if running.count >= RUNNING_MAX:
+        raise AwsError("TooManyRequestsException", f"Rate Exceeded: {RUNNING_MAX} calls are already running")
+    running.count += 1
+    try:
+        outcome = await function.invoke(invocation)
+    finally:
+        running.count -= 1
+    has_log = request.parameters.get("LogType") == "Tail"
+    return {
+        "ExecutedVersion": outcome.version,
+        "FunctionError": outcome.error or None,
+        "LogResult": base64.b64encode(outcome.log).decode() if has_log else None,
+        "Payload": outcome.body,
+    }
 
 
-def _decode_client_context(encoded: str) -> Any:
+def _decode_payload(payload: bytes, kind: str) -> str:
+    limit = ASYNC_BYTES_MAX if kind == "Event" else SYNC_BYTES_MAX
+    if len(payload) > limit:
+        raise AwsError("RequestTooLargeException", f"The payload has {len(payload)} bytes, the limit is {limit}")
+    invoke.parse_json(payload)
+    return payload.decode() if payload.strip() else "{}"
+
+
+def _decode_client_context(encoded: str) -> str:
     if not encoded:
-        return None
+        return ""
     try:
         if len(encoded) > CLIENT_CONTEXT_CHARS_MAX:
             raise ValueError("longer than 3,583 characters")
-        return json.loads(base64.b64decode(encoded, validate=True))
+        return json.dumps(json.loads(base64.b64decode(encoded, validate=True)))
     except (ValueError, binascii.Error, RecursionError) as error:
         raise AwsError(
             "InvalidRequestContentException", f"X-Amz-Client-Context: expected base64 of a JSON object: {error}"
         ) from error
 
 
-# Read access to functions: GetFunction, GetFunctionConfiguration, ListFunctions.
-# Members without a meaning here, such as the role and the code size, are omitted. Source: AWS Lambda API Reference.
-
-BODY_BYTES_MAX = 1024
-"""Maximum size of a request body. These calls have none."""
-LIST_MAX = 50
-"""Lambda returns at most this number of functions per page."""
-
-
-def build_configuration_routes(functions: Mapping[str, AnyFunction]) -> list[Route]:
-    """Creates the routes of GetFunction, GetFunctionConfiguration and ListFunctions, for `functions` by name."""
-
-    async def get_configuration(call: Call) -> Mapping[str, Any]:
-        return to_configuration(
-            get_function(call.parameters["FunctionName"], functions, call.parameters.get("Qualifier", ""))
-        )
-
-    async def get(call: Call) -> Mapping[str, Any]:
-        return {"Configuration": await get_configuration(call)}
-
-    async def list_functions(call: Call) -> Mapping[str, Any]:
-        remaining = sorted(name for name in functions if name > call.parameters.get("Marker", ""))
-        page = remaining[: min(call.parameters.get("MaxItems", LIST_MAX), LIST_MAX)]
-        response: dict[str, Any] = {"Functions": [to_configuration(functions[name]) for name in page]}
-        return response | ({"NextMarker": page[-1]} if len(remaining) > len(page) else {})
-
-    handlers = {"GetFunction": get, "GetFunctionConfiguration": get_configuration, "ListFunctions": list_functions}
-    return rest.routes("lambda", handlers, body_bytes_max=BODY_BYTES_MAX, invalid_code=INVALID, arn_prefix=ARN_PREFIX)
+async def get_function(request: Request) -> Result:
+    """Implements GetFunction."""
+    reference = get_reference(request)
+    function = await authorize_function(request, reference)
+    configuration = await function.describe(reference.qualifier)
+    return {"Configuration": configuration, **await function.describe_details(reference.qualifier)}
 
 
-def to_configuration(function: AnyFunction) -> dict[str, Any]:
-    """Converts a function to Lambda's `FunctionConfiguration`."""
-    code = function.code if isinstance(function, LambdaFunction) else function.handler
-    return {
-        "FunctionName": function.name,
-        "FunctionArn": format_arn(function.name),
-        "Version": VERSION,
-        "Description": function.summary,
-        "Runtime": f"python{sys.version_info.major}.{sys.version_info.minor}",
-        "Handler": f"{function.module}.{getattr(code, '__name__', type(code).__name__)}",
-        "Timeout": math.ceil(function.timeout_s),
-        "MemorySize": function.memory_mb if isinstance(function, LambdaFunction) else MEMORY_MB,
-        "State": "Active",
-        "LastUpdateStatus": "Successful",
+async def get_function_configuration(request: Request) -> Result:
+    """Implements GetFunctionConfiguration."""
+    reference = get_reference(request)
+    function = await authorize_function(request, reference)
+    return await function.describe(reference.qualifier)
+
+
+async def list_functions(request: Request) -> Result:
+    """Implements ListFunctions."""
+    await request.authorize("*")
+    has_versions = "FunctionVersion" in request.parameters
+    versions = {
+        format_version_key(function.name, qualifier): (function, qualifier)
+        for function in request.list_functions()
+        for qualifier in (function.list_versions() if has_versions else ("",))
     }
+    page, marker = select_page(request, versions)
+    return {"Functions": [await function.describe(qualifier) for function, qualifier in page], "NextMarker": marker}
+
+
+def format_version_key(name: str, qualifier: str) -> str:
+    """Returns a key that sorts by name, and then has `$LATEST` before the numbered versions."""
+    return f"{name}!{qualifier.replace(VERSION, ''):0>10}"
+
+
+class GatewayFunction:
+    """The `FunctionResource` of a function that the gateway has imported. Its only version is `$LATEST`."""
+
+    is_hosted = False
+
+    def __init__(self, request: Request, function: AnyFunction) -> None:
+        self._request = request
+        self._function = function
+        self.name = function.name
+        self.tags: Mapping[str, str] = {}
+        self.is_handler = isinstance(function, LambdaFunction)
+
+    def list_versions(self) -> Sequence[str]:
+        return (VERSION,)
+
+    def has_qualifier(self, qualifier: str) -> bool:
+        return qualifier in ("", VERSION)
+
+    async def describe(self, qualifier: str) -> dict[str, Any]:
+        """Omits the members without a meaning here, such as the role and the size of the code."""
+        function = self._function
+        code = function.code if isinstance(function, LambdaFunction) else function.handler
+        return {
+            "FunctionName": function.name,
+            "FunctionArn": Reference(function.name, qualifier).format_arn(self._request.call.region),
+            "Version": VERSION,
+            "Description": function.summary,
+            "Runtime": RUNTIME,
+            "Handler": f"{function.module}.{getattr(code, '__name__', type(code).__name__)}",
+            "Timeout": math.ceil(function.timeout_s),
+            "MemorySize": function.memory_mb if isinstance(function, LambdaFunction) else MEMORY_MB,
+            "State": "Active",
+            "LastUpdateStatus": "Successful",
+        }
+
+    async def describe_details(self, qualifier: str) -> Result:
+        return {}
+
+    async def check(self, invocation: FunctionInvocationRequested) -> None:
+        invoke.check(self._function, invocation.payload.encode(), self._request.process, invocation.request_id)
+
+    async def invoke(self, invocation: FunctionInvocationRequested) -> invoke.Outcome:
+        return await invoke.call(
+            self._function,
+            invocation.payload.encode(),
+            process=self._request.process,
+            request_id=invocation.request_id,
+            client_context=json.loads(invocation.client_context or "null"),
+        )

@@ -340,7 +340,7 @@ def main(descriptor: int) -> None:
         if (first := read(requests)) is None:
             return
         setup = json.loads(first)
-        sys.path[:] = setup["path"]
+        sys.path[:] = dict.fromkeys([*setup["path"], *sys.path])
         try:
             handler = load(setup["module"], setup["attribute"], setup["file"])
         except Exception as error:

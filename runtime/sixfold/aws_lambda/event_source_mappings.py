@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import datetime
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -18,18 +18,27 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import filters
-from sixfold.aws_lambda import api, execution_environment, handler
-from sixfold.aws_lambda.api import MAPPINGS, invalid_parameter_error
+from sixfold.aws_lambda import handler
+from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.aws_lambda.handler import LambdaFunction
+from sixfold.aws_lambda.request import (
+    FunctionResource,
+    Reference,
+    Request,
+    Result,
+    format_resource_arn,
+    function_not_found_error,
+    get_reference,
+    invalid_parameter_error,
+    select_page,
+)
 from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPartition
 from sixfold.files.lock import FileLock
-from sixfold.functions import AnyFunction, Batch, Retry
-from sixfold.gateway.aws import rest
+from sixfold.functions import Batch, Retry
+from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
-from sixfold.gateway.aws.service import Call
-from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
@@ -38,7 +47,8 @@ from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold_events import DecodeError, Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 
-# The process that runs all functions reads the topic `lambda.mappings`, and runs one worker for each mapping.
+# The process that runs all functions reads the topic `lambda.mappings`, and runs one worker for each mapping. The host
+# of released functions does the same for the mappings of its functions.
 # A changed mapping is stopped in an orderly way, after its running batches were committed, and restarted with the new
 # settings. Its consumer group keeps its offsets.
 
@@ -49,6 +59,9 @@ ATTEMPTS_WITH_DESTINATION = 10
 """Maximum attempts for a mapping that has an on-failure destination but no limit of its own, as on Lambda."""
 UNLIMITED = 2**31
 RETRY_DELAY_S = 1.0
+
+TargetBuilder = Callable[[EventSourceMappingChanged, asyncio.Event], LambdaFunction]
+"""Returns the function that a hosted mapping calls. The event is set when the mapping's worker must stop."""
 
 
 def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -> LambdaFunction:
@@ -87,8 +100,15 @@ class EventSourceMappingRunner:
     """Runs a worker in this process for each event source mapping, which passes records to a Lambda handler."""
 
     def __init__(
-        self, process: Process, functions: Mapping[str, LambdaFunction], *, settings: WorkerSettings = DEFAULT
+        self,
+        process: Process,
+        functions: Mapping[str, LambdaFunction],
+        *,
+        settings: WorkerSettings = DEFAULT,
+        build_hosted: TargetBuilder | None = None,
     ) -> None:
+        """With `build_hosted`, it runs the hosted mappings. Otherwise it runs the mappings of `functions`."""
+        self._build_hosted = build_hosted
         self._process = process
         self._functions = functions
         self._settings = settings
@@ -148,7 +168,9 @@ class EventSourceMappingRunner:
                 )
                 continue
             if isinstance(event, EventSourceMappingChanged):
-                self._mappings[event.uuid] = event
+                is_own = event.is_hosted == (self._build_hosted is not None)
+                # An update can move a mapping to the other runner. A change of its tags restarts no worker.
+                self._mappings[event.uuid] = replace(event, deleted=event.deleted or not is_own, tags={})
 
     async def _reconcile(self) -> None:
         for identifier, mapping in list(self._mappings.items()):
@@ -160,9 +182,12 @@ class EventSourceMappingRunner:
                 del self._runs[identifier]
             if mapping.deleted:
                 del self._mappings[identifier]
-            elif mapping.enabled and mapping.function in self._functions:
-                function = build_function(mapping, self._functions[mapping.function])
-                self._runs[identifier] = _MappingWorker(mapping, function, self._process, self._settings)
+            elif mapping.enabled and (self._build_hosted or mapping.function in self._functions):
+                stopping = asyncio.Event()
+                build = self._build_hosted
+                target = build(mapping, stopping) if build else self._functions[mapping.function]
+                function = build_function(mapping, target)
+                self._runs[identifier] = _MappingWorker(mapping, function, self._process, self._settings, stopping)
             elif mapping.enabled:
                 self._log.error(
                     "the function of an event source mapping does not exist in this process",
@@ -175,12 +200,17 @@ class _MappingWorker:
     """Runs the worker that passes records to a Lambda function for one event source mapping."""
 
     def __init__(
-        self, mapping: EventSourceMappingChanged, function: LambdaFunction, process: Process, settings: WorkerSettings
+        self,
+        mapping: EventSourceMappingChanged,
+        function: LambdaFunction,
+        process: Process,
+        settings: WorkerSettings,
+        stopping: asyncio.Event,
     ) -> None:
         self.mapping = mapping
         self._function = function
         self._process = process
-        self._stopping = asyncio.Event()
+        self._stopping = stopping
         self._run = runner.FunctionRunner(function, process, settings=settings)
         self._task = asyncio.create_task(self._work(), name=f"mapping {mapping.uuid}")
 
@@ -232,10 +262,6 @@ FILTERS_MAX = 10
 """Maximum number of filters of a mapping. AWS allows five, and ten on request."""
 AGE_S_MIN = 60
 """Minimum of MaximumRecordAgeInSeconds. It can also be -1, which means no limit."""
-ONLY_ON_CREATE = (
-    "Topics", "SelfManagedEventSource", "SelfManagedKafkaEventSourceConfig", "StartingPosition",
-    "StartingPositionTimestamp",
-)  # fmt: skip
 
 
 def create_mapping(
@@ -250,12 +276,7 @@ def create_mapping(
     [topic] = body["Topics"]
     if topic not in topics:
         raise invalid_parameter_error(f"Topics: topic {topic!r} does not exist")
-    if "EventSourceArn" in body:
-        raise invalid_parameter_error(
-            "EventSourceArn: only topics of this bus are supported; omit it, or use SelfManagedEventSource"
-        )
-    _check_servers(body.get("SelfManagedEventSource"), servers)
-    group = body.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId", uuid)
+    group = body.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId") or uuid
     position = body.get("StartingPosition")
     if position is None:
         raise invalid_parameter_error("StartingPosition: expected TRIM_HORIZON, LATEST or AT_TIMESTAMP")
@@ -275,31 +296,30 @@ def create_mapping(
         starting_position=position,
         starting_timestamp_ms=stamp_ms,
         modified_at_ms=now_ms,
+        bootstrap_servers=_parse_servers(body.get("SelfManagedEventSource"), servers),
     )
     return _apply_settings(mapping, body)
 
 
 def update_mapping(
-    mapping: EventSourceMappingChanged, body: Mapping[str, Any], *, function: str | None, now_ms: int
+    mapping: EventSourceMappingChanged, body: Mapping[str, Any], *, now_ms: int
 ) -> EventSourceMappingChanged:
-    """Applies an UpdateEventSourceMapping request.
+    """Applies the settings of an UpdateEventSourceMapping request.
 
     Settings that are not in the request are unchanged. Raises AwsError.
     """
-    for name in ONLY_ON_CREATE:
-        if name in body:
-            raise invalid_parameter_error(f"{name}: cannot be changed; delete this mapping and create another")
-    return _apply_settings(replace(mapping, function=function or mapping.function, modified_at_ms=now_ms), body)
+    return _apply_settings(replace(mapping, modified_at_ms=now_ms), body)
 
 
-def to_configuration(mapping: EventSourceMappingChanged, servers: str, state: str = "") -> dict[str, Any]:
+def _to_configuration(request: Request, mapping: EventSourceMappingChanged, state: str = "") -> Result:
     """Converts `mapping` to an EventSourceMappingConfiguration. `state` is, for example, `Updating` during a change."""
+    servers = mapping.bootstrap_servers or handler.format_bootstrap_servers(request.process.bus_url).split(",")
     response: dict[str, Any] = {
         "UUID": mapping.uuid,
-        "EventSourceMappingArn": f"{execution_environment.ARN_PREFIX}event-source-mapping:{mapping.uuid}",
-        "FunctionArn": execution_environment.format_arn(mapping.function),
+        "EventSourceMappingArn": format_mapping_arn(mapping.uuid, request.call.region),
+        "FunctionArn": Reference(mapping.function, mapping.qualifier).format_arn(request.call.region),
         "Topics": [mapping.topic],
-        "SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": servers.split(",")}},
+        "SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": servers}},
         "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": mapping.consumer_group},
         "StartingPosition": mapping.starting_position,
         "BatchSize": mapping.batch_size,
@@ -307,15 +327,16 @@ def to_configuration(mapping: EventSourceMappingChanged, servers: str, state: st
         "MaximumRetryAttempts": mapping.retry_attempts,
         "MaximumRecordAgeInSeconds": mapping.record_age_s,
         "FunctionResponseTypes": [REPORT] if mapping.report_failures else [],
-        "DestinationConfig": {"OnFailure": {"Destination": KAFKA + mapping.on_failure} if mapping.on_failure else {}},
-        "LastModified": _to_datetime(mapping.modified_at_ms),
+        "LastModified": mapping.modified_at_ms / 1000,
         "State": state or ("Enabled" if mapping.enabled else "Disabled"),
         "StateTransitionReason": "USER_INITIATED",
     }
     if mapping.starting_position == "AT_TIMESTAMP":
-        response["StartingPositionTimestamp"] = _to_datetime(mapping.starting_timestamp_ms)
+        response["StartingPositionTimestamp"] = mapping.starting_timestamp_ms / 1000
     if mapping.batching_window_s >= 0:
         response["MaximumBatchingWindowInSeconds"] = mapping.batching_window_s
+    if mapping.on_failure:
+        response["DestinationConfig"] = {"OnFailure": {"Destination": KAFKA + mapping.on_failure}}
     if mapping.filters:
         response["FilterCriteria"] = {"Filters": [{"Pattern": pattern} for pattern in mapping.filters]}
     return response
@@ -323,11 +344,6 @@ def to_configuration(mapping: EventSourceMappingChanged, servers: str, state: st
 
 def _apply_settings(mapping: EventSourceMappingChanged, body: Mapping[str, Any]) -> EventSourceMappingChanged:
     """Applies the changeable settings in a request to `mapping`, and returns the result. Raises AwsError."""
-    supported = {*_FIELDS, *ONLY_ON_CREATE, "FunctionName", "UUID"}
-    if unknown := sorted(set(body) - supported):
-        raise invalid_parameter_error(
-            f"{unknown[0]}: not supported for topics; supported are {', '.join(sorted(supported))}"
-        )
     changes = {field: read(body[name]) for name, (field, read) in _FIELDS.items() if name in body}
     new_mapping: EventSourceMappingChanged = replace(mapping, **changes)
     if new_mapping.batch_size > 10 and new_mapping.batching_window_s == 0:
@@ -360,8 +376,6 @@ def _parse_patterns(criteria: Mapping[str, Any]) -> list[str]:
 
 
 def _parse_destination(config: Mapping[str, Any]) -> str:
-    if config.get("OnSuccess"):
-        raise invalid_parameter_error("DestinationConfig: only OnFailure is supported")
     destination: str = config.get("OnFailure", {}).get("Destination", "")
     if destination and not destination.startswith(KAFKA):
         raise invalid_parameter_error(
@@ -370,16 +384,13 @@ def _parse_destination(config: Mapping[str, Any]) -> str:
     return destination.removeprefix(KAFKA)
 
 
-def _check_servers(source: Mapping[str, Any] | None, servers: str) -> None:
-    requested = set((source or {}).get("Endpoints", {}).get("KAFKA_BOOTSTRAP_SERVERS", ()))
-    if source is not None and not (requested and requested <= set(servers.split(","))):
+def _parse_servers(source: Mapping[str, Any] | None, servers: str) -> list[str]:
+    requested: list[str] = (source or {}).get("Endpoints", {}).get("KAFKA_BOOTSTRAP_SERVERS", [])
+    if source is not None and not (requested and set(requested) <= set(servers.split(","))):
         raise invalid_parameter_error(
             f"SelfManagedEventSource: expected KAFKA_BOOTSTRAP_SERVERS with addresses of this bus: {servers}"
         )
-
-
-def _to_datetime(at_ms: int) -> datetime.datetime:
-    return datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
+    return requested
 
 
 _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
@@ -397,11 +408,6 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
 it."""
 
 
-def mapping_not_found_error() -> AwsError:
-    """The error for an unknown mapping."""
-    return AwsError("ResourceNotFoundException", "The resource you requested does not exist.")
-
-
 def conflict_error(other: EventSourceMappingChanged) -> AwsError:
     """The error for a request that conflicts with `other`, an existing mapping."""
     return AwsError(
@@ -416,142 +422,179 @@ def conflict_error(other: EventSourceMappingChanged) -> AwsError:
 # make changes one after another, so they agree. Source: AWS Lambda API Reference, CreateEventSourceMapping and related
 # calls.
 
-BODY_BYTES_MAX = 64 * 1024
-"""Enough for ten filters of 4,096 characters and the other settings."""
-LIST_DEFAULT = 100
+PAGE_SIZE = 100
 
 
-def routes(gateway: Gateway, functions: Mapping[str, AnyFunction]) -> list[Route]:
-    """Creates the HTTP routes of the API for event source mappings. `functions` has the functions by name."""
-    operations = _Operations(gateway, functions)
-    gateway.on_stop.append(operations.close)
-    handlers = {
-        "CreateEventSourceMapping": operations.create,
-        "DeleteEventSourceMapping": operations.delete,
-        "GetEventSourceMapping": operations.get,
-        "ListEventSourceMappings": operations.list,
-        "UpdateEventSourceMapping": operations.update,
-    }
-    return rest.routes(
-        "lambda",
-        handlers,
-        body_bytes_max=BODY_BYTES_MAX,
-        invalid_code=api.INVALID,
-        arn_prefix=execution_environment.ARN_PREFIX,
-    )
+class Mappings:
+    """The event source mappings that exist. A view of their topic."""
 
+    def __init__(self) -> None:
+        self.by_uuid: dict[str, EventSourceMappingChanged] = {}
 
-class _Operations:
-    """Implements the operations of event source mappings for one gateway."""
-
-    def __init__(self, gateway: Gateway, functions: Mapping[str, AnyFunction]) -> None:
-        process = gateway.process
-        self._functions = functions
-        self._bus = process.require_bus()
-        self._clock = process.clock
-        self._servers = handler.format_bootstrap_servers(self._bus.url)
-        self._publisher = Publisher(self._bus, source="/lambda", clock=process.clock)
-        self._mappings: dict[str, EventSourceMappingChanged] = {}
-        self._follower = process.create_topic_view(MAPPINGS.name, self._apply)
-        self._change_lock = FileLock(process.data_dir / control.DIRECTORY / "lambda.mappings.lock")
-
-    async def close(self) -> None:
-        """Stops reading the topic in which the event source mappings are stored."""
-        await self._follower.close()
-
-    async def create(self, call: Call) -> Mapping[str, Any]:
-        """Implements CreateEventSourceMapping."""
-        function = self._get_target(call.parameters["FunctionName"])
-        async with self._change_lock.hold(self._clock):
-            await self._follower.catch_up()
-            mapping = create_mapping(
-                call.parameters,
-                uuid=str(uuid.uuid4()),
-                function=function.name,
-                topics=list(await self._bus.count_partitions()),
-                servers=self._servers,
-                now_ms=clocks.now_ms(self._clock),
-            )
-            self._check_no_conflict(mapping)
-            await self._publisher.publish(mapping)
-        return to_configuration(mapping, self._servers, "Creating")
-
-    async def get(self, call: Call) -> Mapping[str, Any]:
-        """Implements GetEventSourceMapping."""
-        return to_configuration(await self._get_mapping(call), self._servers)
-
-    async def update(self, call: Call) -> Mapping[str, Any]:
-        """Implements UpdateEventSourceMapping."""
-        name = call.parameters.get("FunctionName")
-        function = None if name is None else self._get_target(name).name
-        async with self._change_lock.hold(self._clock):
-            mapping = await self._get_mapping(call)
-            new_mapping = update_mapping(mapping, call.parameters, function=function, now_ms=clocks.now_ms(self._clock))
-            self._check_no_conflict(new_mapping)
-            await self._publisher.publish(new_mapping)
-        return to_configuration(new_mapping, self._servers, "Updating")
-
-    async def delete(self, call: Call) -> Mapping[str, Any]:
-        """Implements DeleteEventSourceMapping."""
-        async with self._change_lock.hold(self._clock):
-            mapping = await self._get_mapping(call)
-            deleted_mapping = msgspec.structs.replace(mapping, deleted=True, modified_at_ms=clocks.now_ms(self._clock))
-            await self._publisher.publish(deleted_mapping)
-        return to_configuration(deleted_mapping, self._servers, "Deleting")
-
-    async def list(self, call: Call) -> Mapping[str, Any]:
-        """Implements ListEventSourceMappings."""
-        parameters, function = call.parameters, None
-        if "FunctionName" in parameters:
-            function = api.get_function(parameters["FunctionName"], self._functions).name
-        await self._follower.catch_up()
-        mappings = sorted(
-            (
-                mapping
-                for mapping in self._mappings.values()
-                if function in (None, mapping.function) and "EventSourceArn" not in parameters
-            ),
-            key=lambda mapping: mapping.uuid,
-        )
-        remaining = [mapping for mapping in mappings if mapping.uuid > parameters.get("Marker", "")]
-        page = remaining[: parameters.get("MaxItems", LIST_DEFAULT)]
-        response: dict[str, Any] = {
-            "EventSourceMappings": [to_configuration(mapping, self._servers) for mapping in page]
-        }
-        return response | ({"NextMarker": page[-1].uuid} if len(remaining) > len(page) else {})
-
-    def _apply(self, event: Event) -> None:
+    def apply(self, event: Event) -> None:
+        """Adds, replaces or deletes a mapping."""
         if isinstance(event, EventSourceMappingChanged):
             if event.deleted:
-                self._mappings.pop(event.uuid, None)
+                self.by_uuid.pop(event.uuid, None)
             else:
-                self._mappings[event.uuid] = event
+                self.by_uuid[event.uuid] = event
 
-    def _get_target(self, name: str) -> AnyFunction:
-        function = api.get_function(name, self._functions)
-        if not isinstance(function, LambdaFunction):
-            raise api.invalid_parameter_error(
-                f"FunctionName: {function.name} consumes typed events from their own topics; expected a "
-                "Lambda handler(event, context)"
-            )
-        return function
 
-    def _check_no_conflict(self, mapping: EventSourceMappingChanged) -> None:
-        if mapping.consumer_group in self._functions:
-            raise AwsError(
-                "ResourceConflictException",
-                f"ConsumerGroupId: {mapping.consumer_group} is the consumer group of an existing function; choose another",
-            )
-        for other in self._mappings.values():
-            if other.uuid != mapping.uuid and (
-                (other.topic, other.function) == (mapping.topic, mapping.function)
-                or other.consumer_group == mapping.consumer_group
-            ):
-                raise conflict_error(other)
+def format_mapping_arn(identifier: str, region: str = "") -> str:
+    """Returns the ARN of a mapping."""
+    return format_resource_arn(f"event-source-mapping:{identifier}", region)
 
-    async def _get_mapping(self, call: Call) -> EventSourceMappingChanged:
-        await self._follower.catch_up()
-        mapping = self._mappings.get(call.parameters["UUID"])
-        if mapping is None:
-            raise mapping_not_found_error()
-        return mapping
+
+async def create_event_source_mapping(request: Request) -> Result:
+    """Implements CreateEventSourceMapping."""
+    process, parameters = request.process, request.parameters
+    reference = get_reference(request)
+    await request.authorize("*", context=_build_context(reference))
+    function = _get_target(request, reference)
+    await _authorize_topics(request, parameters.get("Topics", ()))
+    if group := parameters.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId"):
+        await request.authorize(_format_kafka_arn("group", group), action="kafka-cluster:AlterGroup")
+    mapping = create_mapping(
+        parameters,
+        uuid=str(uuid.uuid4()),
+        function=function.name,
+        topics=list(await process.require_bus().count_partitions()),
+        servers=handler.format_bootstrap_servers(process.bus_url),
+        now_ms=clocks.now_ms(process.clock),
+    )
+    tags = await request.authorize_tags(format_mapping_arn(mapping.uuid))
+    mapping = replace(mapping, qualifier=reference.qualifier, is_hosted=function.is_hosted, tags=tags)
+    async with lock_mappings(process):
+        await _check_no_conflict(request, mapping)
+        await commit_mapping(request, mapping)
+    return _to_configuration(request, mapping, "Creating")
+
+
+async def get_event_source_mapping(request: Request) -> Result:
+    """Implements GetEventSourceMapping."""
+    return _to_configuration(request, await authorize_mapping(request, request.parameters["UUID"]))
+
+
+async def update_event_source_mapping(request: Request) -> Result:
+    """Implements UpdateEventSourceMapping."""
+    async with lock_mappings(request.process):
+        mapping = await authorize_mapping(request, request.parameters["UUID"])
+        await _authorize_topics(request, [mapping.topic])
+        if "FunctionName" in request.parameters:
+            reference = get_reference(request)
+            arn = format_mapping_arn(mapping.uuid)
+            await request.authorize(arn, tags=mapping.tags, context=_build_context(reference))
+            is_hosted = _get_target(request, reference).is_hosted
+            mapping = replace(mapping, function=reference.name, qualifier=reference.qualifier, is_hosted=is_hosted)
+        mapping = update_mapping(mapping, request.parameters, now_ms=clocks.now_ms(request.process.clock))
+        await _check_no_conflict(request, mapping)
+        await commit_mapping(request, mapping)
+    return _to_configuration(request, mapping, "Updating")
+
+
+async def delete_event_source_mapping(request: Request) -> Result:
+    """Implements DeleteEventSourceMapping."""
+    async with lock_mappings(request.process):
+        mapping = await authorize_mapping(request, request.parameters["UUID"])
+        mapping = replace(mapping, deleted=True, modified_at_ms=clocks.now_ms(request.process.clock))
+        await commit_mapping(request, mapping)
+    return _to_configuration(request, mapping, "Deleting")
+
+
+async def list_event_source_mappings(request: Request) -> Result:
+    """Implements ListEventSourceMappings. A function's name without a qualifier selects all its mappings."""
+    await request.authorize("*")
+    mappings = await _read_mappings(request.process)
+    if "EventSourceArn" in request.parameters:  # no mapping has one
+        mappings = {}
+    if "FunctionName" in request.parameters:
+        reference = get_reference(request)
+        mappings = {
+            identifier: mapping
+            for identifier, mapping in mappings.items()
+            if mapping.function == reference.name and reference.qualifier in ("", mapping.qualifier)
+        }
+    page, marker = select_page(request, mappings, PAGE_SIZE)
+    return {"EventSourceMappings": [_to_configuration(request, mapping) for mapping in page], "NextMarker": marker}
+
+
+async def authorize_mapping(request: Request, identifier: str) -> EventSourceMappingChanged:
+    """Returns a mapping if the caller may perform the operation on it. Raises AwsError."""
+    mapping = (await _read_mappings(request.process)).get(identifier)
+    if mapping is None:
+        await request.authorize(format_mapping_arn(identifier))
+        raise AwsError("ResourceNotFoundException", "The resource you requested does not exist.")
+    context = _build_context(Reference(mapping.function, mapping.qualifier))
+    await request.authorize(format_mapping_arn(identifier), tags=mapping.tags, context=context)
+    return mapping
+
+
+@contextlib.asynccontextmanager
+async def lock_mappings(process: Process) -> AsyncIterator[None]:
+    """Excludes other changes of mappings on this machine during the block."""
+    lock = await process.resources.get(_create_lock)
+    async with lock.hold(process.clock):
+        yield
+
+
+async def commit_mapping(request: Request, mapping: EventSourceMappingChanged) -> None:
+    """Audits the call, and stores the new state of a mapping. Call it within `lock_mappings`."""
+    process = request.process
+    await request.record(resource=format_mapping_arn(mapping.uuid))
+    await Publisher(process.require_bus(), source="/lambda", clock=process.clock).publish(mapping)
+
+
+def _create_lock(process: Process) -> FileLock:
+    return FileLock(process.data_dir / control.DIRECTORY / "lambda.mappings.lock")
+
+
+async def _read_mappings(process: Process) -> Mapping[str, EventSourceMappingChanged]:
+    return (await process.view(MAPPINGS.name, Mappings)).by_uuid
+
+
+def _build_context(reference: Reference) -> dict[str, tuple[str, ...]]:
+    return {"lambda:FunctionArn": (reference.format_arn(),)}
+
+
+async def _authorize_topics(request: Request, sources: Sequence[str]) -> None:
+    """Checks that the caller may read `sources` and write to the request's destination.
+
+    A mapping uses the system's connection to the bus, so without this check it could read and write any topic.
+    """
+    for topic in sources:
+        await request.authorize(_format_kafka_arn("topic", topic), action="kafka-cluster:ReadData")
+    if destination := _parse_destination(request.parameters.get("DestinationConfig", {})):
+        await request.authorize(_format_kafka_arn("topic", destination), action="kafka-cluster:WriteData")
+
+
+def _format_kafka_arn(kind: str, name: str) -> str:
+    return f"arn:aws:kafka:{REGION}:{ACCOUNT}:{kind}/{name}"
+
+
+def _get_target(request: Request, reference: Reference) -> FunctionResource:
+    function = request.find_function(reference.name)
+    if function is None or not function.has_qualifier(reference.qualifier):
+        raise function_not_found_error(reference, request.call.region)
+    if not function.is_handler:
+        raise invalid_parameter_error(
+            f"FunctionName: {function.name} consumes typed events from their own topics; expected a "
+            "Lambda handler(event, context)"
+        )
+    return function
+
+
+async def _check_no_conflict(request: Request, mapping: EventSourceMappingChanged) -> None:
+    function = request.find_function(mapping.consumer_group)
+    if function is not None and not (function.is_hosted and function.is_handler):
+        raise AwsError(
+            "ResourceConflictException",
+            f"ConsumerGroupId: {mapping.consumer_group} is the consumer group of an existing function; choose another",
+        )
+    for other in (await _read_mappings(request.process)).values():
+        is_same_pair = (other.topic, other.function, other.qualifier) == (
+            mapping.topic,
+            mapping.function,
+            mapping.qualifier,
+        )
+        if other.uuid != mapping.uuid and (is_same_pair or other.consumer_group == mapping.consumer_group):
+            raise conflict_error(other)

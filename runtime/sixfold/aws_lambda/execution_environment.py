@@ -16,8 +16,8 @@ import itertools
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +26,10 @@ import msgspec
 from sixfold import errors
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
-from sixfold.worker.executor import START_TIMEOUT_S, ChildProcess
+from sixfold.worker.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess
 from sixfold.worker.retry import AttemptTimeoutError
+
+VERSION = "$LATEST"
 
 # The configuration of a Lambda function: name, limits, and location of its handler.
 
@@ -52,6 +54,22 @@ class Configuration:
     handler: HandlerReference
     timeout_s: float
     memory_mb: int
+    version: str = VERSION
+
+
+@dataclass(frozen=True, kw_only=True)
+class Interpreter:
+    """How the processes of handlers are started, if not like this process."""
+
+    command: tuple[str, ...]
+    """Ends with Python, so that its arguments can be appended."""
+    environment: Mapping[str, str] = field(repr=False)
+    directory: Path
+    """The working directory. Modules are searched here first."""
+    enforce_memory_limit: Callable[[int], Awaitable[str]] | None = None
+    """Watches the process with this id. Returns the reason if it kills the process."""
+    on_output: Callable[[bytes], None] | None = None
+    """Gets the output instead of the parent's standard output and error."""
 
 
 def find_handler_reference(handler: Callable[[Any, Any], Any], is_wrapper: Callable[[Any], bool]) -> HandlerReference:
@@ -90,12 +108,13 @@ def _find_method_name(namespace: dict[str, Any], handler: Callable[[Any, Any], A
     return name if rest and resolved == handler else None
 
 
-VERSION = "$LATEST"
 ARN_PREFIX = f"arn:aws:lambda:{REGION}:{ACCOUNT}:"
-COMMAND = (sys.executable, "-P", "-u", str(Path(__file__).with_name("bootstrap.py")))
+ARGUMENTS = ("-P", "-u", str(Path(__file__).with_name("bootstrap.py")))
 LOAD_ERRORS = ("Runtime.ImportModuleError", "Runtime.UserCodeSyntaxError", "Runtime.HandlerNotFound")
 IDLE_TIMEOUT_S = 300.0
 """How long an idle process is kept."""
+REPLY_BYTES_MAX = 64 * 1024 * 1024
+"""A process that announces a larger reply is killed. Smaller replies above Lambda's limit get Lambda's error."""
 
 
 def format_arn(name: str) -> str:
@@ -144,11 +163,14 @@ def _format_qualified_name(cls: type) -> str:
 class ExecutionEnvironment:
     """A child process that runs the handler of one Lambda function, one call at a time."""
 
-    def __init__(self, configuration: Configuration, log_stream: str) -> None:
+    def __init__(self, configuration: Configuration, log_stream: str, interpreter: Interpreter | None) -> None:
         self._function = configuration
+        self._interpreter = interpreter
         self._log_stream = log_stream
+        self._memory_limit: asyncio.Future[str] | None = None
+        self._closing: asyncio.Future[object] | None = None
         self._log: Callable[[bytes], None] | None = None
-        self.process = ChildProcess(configuration.name, self._on_output)
+        self.process = ChildProcess(configuration.name, self._on_output, reply_bytes_max=REPLY_BYTES_MAX)
 
     async def start(self) -> None:
         """Starts the process and imports the handler.
@@ -157,30 +179,41 @@ class ExecutionEnvironment:
         ChildExitedError if the process ended.
         """
         function, handler = self._function, self._function.handler
+        interpreter = self._interpreter or Interpreter(
+            command=(sys.executable,), environment=os.environ, directory=Path()
+        )
+        environment = interpreter.environment
         # LAMBDA_TASK_ROOT is omitted, because AWS's tracing libraries would then look for the X-Ray daemon.
         variables = {
             "AWS_EXECUTION_ENV": f"AWS_Lambda_python{sys.version_info.major}.{sys.version_info.minor}",
             "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": str(function.memory_mb),
             "AWS_LAMBDA_FUNCTION_NAME": function.name,
-            "AWS_LAMBDA_FUNCTION_VERSION": VERSION,
+            "AWS_LAMBDA_FUNCTION_VERSION": function.version,
             "AWS_LAMBDA_INITIALIZATION_TYPE": "on-demand",
             "AWS_LAMBDA_LOG_GROUP_NAME": f"/aws/lambda/{function.name}",
             "AWS_LAMBDA_LOG_STREAM_NAME": self._log_stream,
-            "AWS_REGION": os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or REGION,
+            "AWS_REGION": environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION") or REGION,
             "_HANDLER": f"{handler.module}.{handler.attribute}",
         }
-        setup = {"module": handler.module, "attribute": handler.attribute, "file": handler.file, "path": sys.path}
+        path = sys.path if self._interpreter is None else [str(interpreter.directory)]
+        setup = {"module": handler.module, "attribute": handler.attribute, "file": handler.file, "path": path}
         try:
-            await self.process.start(COMMAND, {**os.environ, **variables})
+            await self.process.start(
+                (*interpreter.command, *ARGUMENTS), {**environment, **variables}, interpreter.directory
+            )
+            if interpreter.enforce_memory_limit is not None:
+                limit = self._memory_limit = asyncio.ensure_future(interpreter.enforce_memory_limit(self.process.pid))
+                self._closing = asyncio.ensure_future(self.process.closed.wait())
+                self._closing.add_done_callback(lambda _: limit.cancel())
             async with asyncio.timeout(START_TIMEOUT_S):
-                if failure := await self.process.request(msgspec.json.encode(setup)):
+                if failure := await self._request(msgspec.json.encode(setup)):
                     raise rebuild_error(json.loads(failure))
         except BaseException:
             self.process.kill()
             raise
 
     async def invoke(
-        self, payload: bytes, request_id: str, client_context: Any, log: Callable[[bytes], None] | None
+        self, payload: bytes, request_id: str, client_context: Any, log: Callable[[bytes], None] | None, qualifier: str
     ) -> bytes:
         """Calls the handler with the event `payload` and returns its result, both as JSON.
 
@@ -190,7 +223,7 @@ class ExecutionEnvironment:
         function = self._function
         call = {
             "request_id": request_id,
-            "arn": format_arn(function.name),
+            "arn": format_arn(f"{function.name}:{qualifier}" if qualifier else function.name),
             "client_context": client_context,
             "timeout_s": function.timeout_s,
         }
@@ -198,7 +231,7 @@ class ExecutionEnvironment:
         limit = asyncio.timeout(function.timeout_s)
         try:
             async with limit:
-                response = await self.process.request(msgspec.json.encode(call) + b"\n" + payload)
+                response = await self._request(msgspec.json.encode(call) + b"\n" + payload)
         except TimeoutError as error:
             raise AttemptTimeoutError(f"took longer than timeout_s={function.timeout_s:g}") from error
         finally:
@@ -208,9 +241,22 @@ class ExecutionEnvironment:
             raise rebuild_error(json.loads(failure))
         return result
 
+    async def _request(self, message: bytes) -> bytes:
+        try:
+            return await self.process.request(message)
+        except ChildExitedError as error:
+            limit = self._memory_limit
+            if limit is None or not limit.done() or limit.cancelled():
+                raise
+            reason = f"{self._function.name} {limit.result()}"
+            raise _create_error_class("Runtime.OutOfMemory", "lambda", HandlerError, False)(reason) from error
+
     def _on_output(self, descriptor: int, data: bytes) -> None:
         if self._log is not None:
             self._log(data)
+        if self._interpreter is not None and self._interpreter.on_output is not None:
+            self._interpreter.on_output(data)
+            return
         stream = sys.stdout if descriptor == 1 else sys.stderr
         with contextlib.suppress(OSError, ValueError):  # the output is closed
             if hasattr(stream, "buffer"):
@@ -224,8 +270,9 @@ class ExecutionEnvironment:
 class ExecutionEnvironments:
     """The pool of handler processes that one Sixfold process has started."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: Process, interpreter: Interpreter | None = None) -> None:
         self._process = process
+        self._interpreter = interpreter
         self._numbers = itertools.count(1)
         self._free: dict[Configuration, list[ExecutionEnvironment]] = {}
         """Free processes. The last used one is at the end."""
@@ -248,6 +295,7 @@ class ExecutionEnvironments:
         request_id: str,
         client_context: Any = None,
         log: Callable[[bytes], None] | None = None,
+        qualifier: str = "",
     ) -> bytes:
         """Calls the Lambda handler with the event `payload` and returns its result. Both are JSON.
 
@@ -256,7 +304,7 @@ class ExecutionEnvironments:
         """
         environment = self._acquire(function) or await self._start_environment(function)
         try:
-            result = await environment.invoke(payload, request_id, client_context, log)
+            result = await environment.invoke(payload, request_id, client_context, log, qualifier)
         except HandlerError:
             self._release(function, environment)
             raise
@@ -277,8 +325,8 @@ class ExecutionEnvironments:
 
     async def _start_environment(self, function: Configuration) -> ExecutionEnvironment:
         day = datetime.datetime.fromtimestamp(self._process.clock.now(), datetime.UTC).strftime("%Y/%m/%d")
-        stream = f"{day}/[{VERSION}]{self._process.name}-{os.getpid()}-{next(self._numbers)}"
-        environment = ExecutionEnvironment(function, stream)
+        stream = f"{day}/[{function.version}]{self._process.name}-{os.getpid()}-{next(self._numbers)}"
+        environment = ExecutionEnvironment(function, stream, self._interpreter)
         self._all = {other for other in self._all if not other.process.closed.is_set()} | {environment}
         await environment.start()
         return environment

@@ -329,8 +329,19 @@ async def _prepare(ctx: BatchContext) -> None:
 async def _call(records: Sequence[Record], ctx: BatchContext) -> None:
     """Calls the handler with a batch. Raises MalformedResponseError if its response is invalid."""
     function, environments = await _get_environments(ctx)
-    event = msgspec.json.encode(to_kafka_event(records, format_bootstrap_servers(ctx.process.bus_url)))
-    response = await environments.invoke(function.configuration, event, request_id=str(uuid.uuid4()))
+    event = encode_batch(records, ctx)
+    apply_response(await environments.invoke(function.configuration, event, request_id=str(uuid.uuid4())), records, ctx)
+
+
+def encode_batch(records: Sequence[Record], ctx: BatchContext) -> bytes:
+    """Returns Lambda's event for a batch, as JSON."""
+    return msgspec.json.encode(to_kafka_event(records, format_bootstrap_servers(ctx.process.bus_url)))
+
+
+def apply_response(response: bytes, records: Sequence[Record], ctx: BatchContext) -> None:
+    """Fails the records that a handler's response reports. Raises MalformedResponseError if it is invalid."""
+    function = ctx.function
+    assert isinstance(function, LambdaFunction)
     if not function.report_failures:
         return
     try:

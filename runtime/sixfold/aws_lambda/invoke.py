@@ -16,14 +16,21 @@ import sys
 import threading
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, BinaryIO, NamedTuple, TextIO
 
 import msgspec
 
 from sixfold import errors
-from sixfold.aws_lambda.execution_environment import VERSION, HandlerError, open_environments
+from sixfold.aws_lambda.execution_environment import (
+    VERSION,
+    Configuration,
+    ExecutionEnvironments,
+    HandlerError,
+    open_environments,
+)
 from sixfold.aws_lambda.handler import LambdaFunction
+from sixfold.clock import Clock
 from sixfold.context import Context
 from sixfold.devtools import invoke
 from sixfold.functions import AnyFunction, Function, Retry, function
@@ -183,6 +190,8 @@ class Outcome(NamedTuple):
     """The last part of the call's log."""
     reason: str = ""
     """The error in one line."""
+    version: str = VERSION
+    """The version that has run."""
 
 
 def check(function: AnyFunction, payload: bytes, process: Process, request_id: str) -> None:
@@ -191,7 +200,7 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
     Raises PayloadError or NotInvocableError.
     """
     if isinstance(function, LambdaFunction):
-        _parse_json(payload)
+        parse_json(payload)
         return
     if function.tables:
         raise NotInvocableError(
@@ -204,42 +213,77 @@ def check(function: AnyFunction, payload: bytes, process: Process, request_id: s
 
 
 async def call(
-    function: AnyFunction, payload: bytes, *, process: Process, request_id: str, client_context: Any = None
+    function: AnyFunction,
+    payload: bytes,
+    *,
+    process: Process,
+    request_id: str,
+    client_context: Any = None,
+    version: str = VERSION,
 ) -> Outcome:
     """Runs `function` with `payload` for a Lambda Invoke request. Returns the outcome, which includes the log.
 
     Raises PayloadError and NotInvocableError. Errors of the handler are part of the outcome.
     """
     check(function, payload, process, request_id)
-    clock = process.clock
     if isinstance(function, LambdaFunction):
-        log_capture: contextlib.AbstractContextManager[LogTail] = contextlib.nullcontext(LogTail())
-    else:
-        log_capture = capture_output()
-    with log_capture as log:
-        log.write(f"START RequestId: {request_id} Version: {VERSION}\n")
-        started_s = clock.monotonic()
-        if isinstance(function, LambdaFunction):
-            outcome = await _call_lambda_handler(
-                function, payload.strip() or b"{}", process, request_id, client_context, log
-            )
-        else:
-            outcome = await _call_typed_function(function, payload, process, request_id)
-        duration_ms = (clock.monotonic() - started_s) * 1000
-        if outcome.error:
-            log.write(f"[ERROR] {outcome.reason}\n")
-        log.write(f"END RequestId: {request_id}\nREPORT RequestId: {request_id}\tDuration: {duration_ms:.2f} ms\n")
-    return outcome._replace(log=log.to_bytes())
-
-
-async def _call_lambda_handler(
-    function: LambdaFunction, payload: bytes, process: Process, request_id: str, client_context: Any, log: LogTail
-) -> Outcome:
-    environments = await process.resources.get(open_environments)
-    try:
-        body = await environments.invoke(
-            function.configuration, payload, request_id=request_id, client_context=client_context, log=log.write
+        environments = await process.resources.get(open_environments)
+        return await call_handler(
+            environments,
+            function.configuration,
+            payload,
+            clock=process.clock,
+            request_id=request_id,
+            client_context=client_context,
         )
+    with capture_output() as log:
+        running_call = _call_typed_function(function, payload, process, request_id)
+        return await _log_call(running_call, log, process.clock, request_id, version)
+
+
+async def call_handler(
+    environments: ExecutionEnvironments,
+    function: Configuration,
+    payload: bytes,
+    *,
+    clock: Clock,
+    request_id: str,
+    client_context: Any = None,
+    qualifier: str = "",
+) -> Outcome:
+    """Calls a Lambda handler in one of `environments`. Its errors are part of the outcome.
+
+    `qualifier` is the version or alias that the caller has named.
+    """
+    log = LogTail()
+    response = environments.invoke(
+        function,
+        payload.strip() or b"{}",
+        request_id=request_id,
+        client_context=client_context,
+        log=log.write,
+        qualifier=qualifier,
+    )
+    return await _log_call(_to_outcome(response, function, request_id), log, clock, request_id, function.version)
+
+
+async def _log_call(
+    running_call: Awaitable[Outcome], log: LogTail, clock: Clock, request_id: str, version: str
+) -> Outcome:
+    """Awaits a call between Lambda's lines START and REPORT, and adds the log to its outcome."""
+    log.write(f"START RequestId: {request_id} Version: {version}\n")
+    started_s = clock.monotonic()
+    outcome = await running_call
+    duration_ms = (clock.monotonic() - started_s) * 1000
+    if outcome.error:
+        log.write(f"[ERROR] {outcome.reason}\n")
+    log.write(f"END RequestId: {request_id}\nREPORT RequestId: {request_id}\tDuration: {duration_ms:.2f} ms\n")
+    return outcome._replace(log=log.to_bytes(), version=version)
+
+
+async def _to_outcome(response: Awaitable[bytes], function: Configuration, request_id: str) -> Outcome:
+    try:
+        body = await response
     except AttemptTimeoutError as error:
         message = f"{request_id} Task timed out after {function.timeout_s:.2f} seconds"
         return _build_error_outcome(request_id, "Sandbox.Timedout", message, [], retry.get_rule(error).value)
@@ -335,7 +379,8 @@ def _build_error_outcome(request_id: str, kind: str, message: str, stack: list[s
     )
 
 
-def _parse_json(payload: bytes) -> Any:
+def parse_json(payload: bytes) -> Any:
+    """Decodes the payload of a call; an empty one is `{}`. Raises PayloadError."""
     try:
         return json.loads(payload.decode()) if payload.strip() else {}
     except (ValueError, RecursionError) as error:
@@ -368,6 +413,13 @@ class FinalInvocationError(errors.PermanentError):
     """The invoked function failed with a permanent error, or cannot be called. The invocation will not be retried."""
 
 
+def check_outcome(function_name: str, outcome: Outcome) -> None:
+    """Raises InvocationError or FinalInvocationError if a call has failed."""
+    if outcome.error:
+        is_final = outcome.verdict == "dead_letter"
+        raise (FinalInvocationError if is_final else InvocationError)(f"{function_name}: {outcome.reason}")
+
+
 def build_invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
     """Creates the internal Sixfold function that calls one of `functions` for each asynchronous Lambda invocation."""
     functions_by_name = {candidate.name: candidate for candidate in functions}
@@ -383,6 +435,8 @@ def build_invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
     @declare
     async def invoke(invoked: FunctionInvocationRequested, ctx: Context) -> None:
         """Call a function that a client invoked asynchronously"""
+        if invoked.is_hosted:
+            return
         target = functions_by_name.get(invoked.function)
         if target is None:
             raise FinalInvocationError(f"function {invoked.function!r} does not exist in this process")
@@ -396,8 +450,6 @@ def build_invoker(functions: Iterable[AnyFunction]) -> Function[Any, Any]:
             )
         except errors.UsageError as error:
             raise FinalInvocationError(str(error)) from error
-        if outcome.error:
-            is_final = outcome.verdict == "dead_letter"
-            raise (FinalInvocationError if is_final else InvocationError)(f"{invoked.function}: {outcome.reason}")
+        check_outcome(invoked.function, outcome)
 
     return invoke

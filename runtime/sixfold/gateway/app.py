@@ -43,7 +43,7 @@ def create_app(
     """
     capabilities = tuple(capabilities)
     catalog = Catalog(capabilities, functions)
-    gateway = Gateway(process, url, catalog.functions)
+    gateway = Gateway(process, url, catalog.functions, frozenset(function.name for function in catalog.user_functions))
     monitoring = monitoring_api.MonitoringApi(gateway, catalog)
     routes: list[Route] = [
         *monitoring.routes(),
@@ -52,6 +52,8 @@ def create_app(
     for installed_capability in capabilities:
         if installed_capability.routes:
             routes.extend(capability.resolve(installed_capability.routes)(gateway))
+    for rest_routes in gateway.rest_apis.values():
+        routes.extend(rest_routes)
     _schedule_garbage_collection(gateway, capabilities)
     aws = endpoint.AwsEndpoint(gateway.aws, gateway.on_rejected, gateway.aws_alternatives)
     if gateway.aws:

@@ -98,12 +98,15 @@ class Gateway:
     """Address of the gateway for the URLs that it hands out: SIXFOLD_PUBLIC_URL, or one like `http://127.0.0.1:6480`."""
     functions: Mapping[str, AnyFunction] = field(default_factory=dict)
     """All functions by name, those of capabilities and the user's own."""
+    user_function_names: frozenset[str] = frozenset()
     on_start: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Callbacks awaited before the first request. `routes(gateway)` appends to this list."""
     on_stop: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Callbacks awaited after the last request, in reverse order, before the bus is closed. See `on_start`."""
     aws: list[Service] = field(default_factory=list)
     """AWS services on `POST /`. `routes(gateway)` appends to this list."""
+    rest_apis: dict[str, list[Route]] = field(default_factory=dict)
+    """The routes of AWS services with REST paths, by service. A capability can replace the framework's entry."""
     aws_alternatives: dict[str, str] = field(default_factory=dict)
     """Error messages for calls of AWS services that are not served, by the name in the signature. See `aws`."""
     on_rejected: list[RejectionCallback] = field(default_factory=list)

@@ -72,7 +72,8 @@ class SignatureAuthenticator:
         if header and claim.signed.service == s3.SERVICE:
             await self._verify(claim, s3.get_payload_hash(scope))
             return claim.principal, s3.open_body(scope, receive)
-        body = await self._bodies.read(receive)
+        has_code = claim.signed.service == "lambda"  # an archive can be in the body; its route has a limit too
+        body = await self._bodies.read(receive, BUFFERED_BYTES_MAX if has_code else BODY_BYTES_MAX)
         await self._verify(claim, hashlib.sha256(body).hexdigest())
         if not header:
             body = claim.request.query.encode()
@@ -140,7 +141,7 @@ class UnverifiedBodies:
         """Buffered bytes of each request. The key is the timeout for receiving the rest of its body."""
         self._buffered_bytes = 0
 
-    async def read(self, receive: Receive) -> bytes:
+    async def read(self, receive: Receive, bytes_max: int = BODY_BYTES_MAX) -> bytes:
         """Returns the whole body of a request. Raises Problem."""
         parts: list[bytes] = []
         wait = asyncio.timeout(BODY_TIMEOUT_S)
@@ -153,7 +154,7 @@ class UnverifiedBodies:
                     if message["type"] != "http.request":
                         raise Problem(400, "the client disconnected before the end of its request's body")
                     parts.append(message.get("body", b""))
-                    self._reserve(wait, len(parts[-1]))
+                    self._reserve(wait, len(parts[-1]), bytes_max)
                     has_more = message.get("more_body", False)
         except TimeoutError as error:
             if wait not in self._sizes:
@@ -163,7 +164,7 @@ class UnverifiedBodies:
             self._buffered_bytes -= self._sizes.pop(wait, 0)
         return b"".join(parts)
 
-    def _reserve(self, wait: asyncio.Timeout, size: int) -> None:
+    def _reserve(self, wait: asyncio.Timeout, size: int, bytes_max: int) -> None:
         """Adds `size` bytes to the buffered body of a request. Raises Problem if this request is rejected.
 
         If all bodies together exceed `BUFFERED_BYTES_MAX`, the request with the largest body is rejected, so that large
@@ -172,8 +173,8 @@ class UnverifiedBodies:
         if wait in self._sizes:
             self._sizes[wait] += size
             self._buffered_bytes += size
-            if self._sizes[wait] > BODY_BYTES_MAX:
-                raise Problem(413, f"the body of a signed request exceeds {BODY_BYTES_MAX:,} bytes")
+            if self._sizes[wait] > bytes_max:
+                raise Problem(413, f"the body of a signed request exceeds {bytes_max:,} bytes")
         while self._buffered_bytes > BUFFERED_BYTES_MAX:
             largest = max(self._sizes, key=self._sizes.__getitem__)
             self._buffered_bytes -= self._sizes.pop(largest)

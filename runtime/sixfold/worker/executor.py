@@ -272,12 +272,16 @@ class ChildProcess(asyncio.SubprocessProtocol):
 
     pid: int
 
-    def __init__(self, name: str, on_output: Callable[[int, bytes], None] | None = None) -> None:
+    def __init__(
+        self, name: str, on_output: Callable[[int, bytes], None] | None = None, *, reply_bytes_max: int = 2**32
+    ) -> None:
         """Prepares a child process, without starting it. `name` is used in error messages.
 
         `on_output` is called with a file descriptor (1 or 2) and the bytes that the child wrote to it. Without
-        `on_output`, the child writes to the parent's standard output and standard error.
+        `on_output`, the child writes to the parent's standard output and standard error. A child whose reply exceeds
+        `reply_bytes_max` is killed.
         """
+        self._reply_bytes_max = reply_bytes_max
         self._name = name
         self._on_output = on_output
         self.running = False
@@ -287,8 +291,10 @@ class ChildProcess(asyncio.SubprocessProtocol):
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
 
-    async def start(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Starts the process. Call it once. Raises OSError."""
+    async def start(
+        self, command: Sequence[str], environment: Mapping[str, str], directory: Path | None = None
+    ) -> None:
+        """Starts the process, with the working directory `directory`. Call it once. Raises OSError."""
         try:
             parent_socket, child_socket = socket.socketpair()
         except OSError:
@@ -304,7 +310,7 @@ class ChildProcess(asyncio.SubprocessProtocol):
             try:
                 await asyncio.get_running_loop().subprocess_exec(
                     lambda: self, *command, str(child_socket.fileno()), pass_fds=(child_socket.fileno(),), env=environment,
-                    stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
+                    stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, cwd=directory,
                 )  # fmt: skip
             except BaseException:
                 self.connection_lost(None)
@@ -316,6 +322,9 @@ class ChildProcess(asyncio.SubprocessProtocol):
             self._writer.write(LENGTH.pack(len(message)) + message)
             await self._writer.drain()
             (size,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
+            if size > self._reply_bytes_max:
+                self.kill()
+                raise ConnectionAbortedError
             return await self._reader.readexactly(size)
         except (asyncio.IncompleteReadError, ConnectionError) as error:
             await self.closed.wait()

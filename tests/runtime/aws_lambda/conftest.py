@@ -61,6 +61,8 @@ class LambdaGateway(NamedTuple):
 
 @pytest.fixture
 async def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LambdaGateway]:
+    """The framework's own form of the API. `tests/serverless` tests the form with the catalog."""
+    monkeypatch.setattr("sixfold_functions.serverless.api.service.serve", lambda gateway: [])
     monkeypatch.setenv(FILE, str(tmp_path / "told"))
     async with running(tmp_path, functions=FUNCTIONS) as gateway:
         yield LambdaGateway(gateway.url, gateway.token, gateway.bus, gateway.process)

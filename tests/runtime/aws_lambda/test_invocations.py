@@ -130,7 +130,7 @@ async def test_invalid_invocations_have_the_errors_of_lambda(served: LambdaGatew
         bearer = {"Authorization": f"Bearer {served.token}"}
         assert (await http.post(url, content=b"1", headers=bearer)).json()["got"] == 1
         wrong = await http.post(url, headers={**bearer, "X-Amz-Invocation-Type": "Later"})
-        assert wrong.headers["x-amzn-errortype"] == "InvalidParameterValueException"
+        assert wrong.headers["x-amzn-errortype"] == "ValidationException"
 
 
 async def test_calls_run_side_by_side_up_to_a_limit_and_reuse_processes(

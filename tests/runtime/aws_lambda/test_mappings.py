@@ -16,12 +16,12 @@ from tests.runtime.aws_lambda.invoked_app import echo, worked
 from tests.support.handler_messages import read_messages
 from tests.support.waiting import eventually
 
-from sixfold.aws_lambda import api, event_source_mappings
+from sixfold.aws_lambda import event_source_mappings, members
 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, LATEST, Start
 from sixfold.errors import DeclarationError
-from sixfold.gateway.aws import parser, service, validation
+from sixfold.gateway.aws import parser, service
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.worker import dead_letters, runner
 
@@ -33,9 +33,11 @@ CREATE = "create_event_source_mapping"
 
 
 def create_mapping(**fields: Any) -> Any:
-    shape = service.load_model("lambda").operation_model("CreateEventSourceMapping").input_shape
-    parameters = parser.parse_json(shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode())
-    validation.check(shape, parameters, code=api.INVALID)
+    operation = service.load_model("lambda").operation_model("CreateEventSourceMapping")
+    parameters = parser.parse_json(
+        operation.input_shape, json.dumps({"FunctionName": "echo", **BODY, **fields}).encode()
+    )
+    members.validate(operation, parameters)
     servers = "a:9092,b:9092"
     return event_source_mappings.create_mapping(
         parameters, uuid="u-1", function="echo", topics=["orders"], servers=servers, now_ms=NOW_MS
@@ -69,7 +71,8 @@ def create_mapping(**fields: Any) -> Any:
 def test_an_invalid_mapping_is_rejected_as_by_aws(fields: dict[str, Any], reason: str) -> None:
     with pytest.raises(AwsError) as caught:
         create_mapping(**fields)
-    assert caught.value.code == "InvalidParameterValueException"
+    violates_model = "failed to satisfy constraint" in caught.value.message
+    assert caught.value.code == ("ValidationException" if violates_model else "InvalidParameterValueException")
     assert reason in str(caught.value)
 
 
@@ -108,14 +111,11 @@ def test_an_update_changes_only_the_given_settings() -> None:
     before = create_mapping(
         BatchSize=5, DestinationConfig=FAILED, FilterCriteria=FILTERED, FunctionResponseTypes=report
     )
-    after = event_source_mappings.update_mapping(before, {"MaximumRetryAttempts": 1}, function=None, now_ms=NOW_MS)
+    after = event_source_mappings.update_mapping(before, {"MaximumRetryAttempts": 1}, now_ms=NOW_MS)
     assert (after.batch_size, after.on_failure, after.retry_attempts) == (5, "failed", 1)
     cleared = {"DestinationConfig": {"OnFailure": {}}, "FilterCriteria": {}, "FunctionResponseTypes": []}
-    after = event_source_mappings.update_mapping(after, cleared, function="other", now_ms=NOW_MS)
-    assert (after.on_failure, after.filters, after.report_failures, after.function) == ("", [], False, "other")
-    for name in event_source_mappings.ONLY_ON_CREATE:
-        with pytest.raises(AwsError, match=name):
-            event_source_mappings.update_mapping(before, {name: BODY.get(name, 1)}, function=None, now_ms=NOW_MS)
+    after = event_source_mappings.update_mapping(after, cleared, now_ms=NOW_MS)
+    assert (after.on_failure, after.filters, after.report_failures) == ("", [], False)
 
 
 async def test_boto3_creates_lists_changes_and_deletes_mappings(served: LambdaGateway) -> None:

@@ -26,6 +26,7 @@ from sixfold_functions.serverless.host.reports import end_reports
 from sixfold_functions.serverless.host.waker import Waker
 from sixfold_functions.serverless.host.worker import PREFIX
 from sixfold_functions.serverless.host.worker_group import WorkerGroup
+from sixfold_functions.serverless.invocation import server
 from sixfold_functions.serverless.isolation import launch, role
 from sixfold_functions.serverless.model import FunctionStatus, Sleep
 
@@ -42,6 +43,7 @@ async def run_host(process: Process) -> None:
         reporting = tasks.create_task(_retry(process, host.report_status), name="report the status")
         waking = tasks.create_task(host.waker.run(), name="wake sleeping functions")
         heartbeats = tasks.create_task(host.reporter.run(), name="report sleeping functions")
+        tasks.create_task(server.serve(process), name="serve invocations")
         await process.stopping.wait()
         following.cancel()
         waking.cancel()

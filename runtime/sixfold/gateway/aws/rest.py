@@ -1,8 +1,8 @@
 """Serves AWS APIs that have REST paths and JSON bodies, such as Lambda's, with one HTTP route per operation.
 
 botocore's model of the API says where each field of a request or a response is: in the path, the query, a header, the
-status, the JSON body, or as the whole body. Fields outside of the body can be text, numbers or booleans, which is
-sufficient for Lambda.
+status, the JSON body, or as the whole body. Fields outside of the body can be text, numbers or booleans, and in
+the query also lists of them. That is sufficient for Lambda.
 
 Source: Smithy's restJson1 protocol.
 """
@@ -14,53 +14,71 @@ from collections.abc import Mapping
 from typing import Any
 
 import structlog
-from botocore.model import OperationModel, ServiceModel, StructureShape
+from botocore.model import ListShape, OperationModel, ServiceModel, StructureShape
 from starlette.requests import Request
 from starlette.responses import Response
 
 from sixfold import errors
-from sixfold.gateway.aws import endpoint, parser, serializer, service, validation
+from sixfold.gateway.aws import endpoint, parser, serializer, service
 from sixfold.gateway.aws import service as models
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Handler
-from sixfold.gateway.routes import Endpoint, Route
+from sixfold.gateway.permissions import Declaration, NoPermission
+from sixfold.gateway.routes import BODY_BYTES_MAX, POLICY_KINDS, Endpoint, Route
 
 JSON = "application/json"
+INVALID = "ValidationException"
+_ANY_OPERATION = "/{year:int}-{month:int}-{day:int}/{path:path}"
+"""All paths start with the date of the API's version."""
 
 
 def routes(
-    name: str, handlers: Mapping[str, Handler], *, body_bytes_max: int, invalid_code: str, arn_prefix: str = ""
+    name: str,
+    handlers: Mapping[str, Handler],
+    declarations: Mapping[str, Declaration] | None = None,
+    body_bytes_max: Mapping[str, int] | None = None,
 ) -> list[Route]:
-    """Creates one HTTP route for each operation of the AWS REST service `name`. Only operators may call them.
+    """Creates the HTTP routes for the operations of the AWS REST service `name`. Handlers validate their parameters.
 
-    The argument `invalid_code` is the error code for request parameters that violate botocore's model of the service.
-    The argument `arn_prefix` is the prefix of this system's ARNs. This prefix is removed from text parameters before
-    they are checked and handled, because the model accepts only ARNs with AWS's regions.
+    Without `declarations`, the permissions by operation, only the operator may call them. `body_bytes_max` has the
+    operations whose limit is not the default.
     """
     model = models.load_model(name)
-    return [
-        Route(path=path, endpoint=endpoint, methods=(operation.http["method"],), body_bytes_max=body_bytes_max)
-        for operation, handler in (
-            (model.operation_model(operation_name), handlers[operation_name]) for operation_name in handlers
-        )
-        for endpoint in (_build_endpoint(operation, handler, invalid_code, arn_prefix),)
+    allow = ("operator",) if declarations is None else ("operator", *POLICY_KINDS)
+    operation_routes = []
+    for operation_name, handler in handlers.items():
+        operation = model.operation_model(operation_name)
         # Older clients end some paths with a slash, which AWS also accepts.
-        for path in (operation.http["requestUri"], f"{operation.http['requestUri']}/")
+        for path in (operation.http["requestUri"], f"{operation.http['requestUri']}/"):
+            route = Route(
+                path=path,
+                endpoint=_build_endpoint(operation, handler),
+                methods=(operation.http["method"],),
+                allow=allow,
+                permission=None if declarations is None else declarations[operation_name],
+                body_bytes_max=(body_bytes_max or {}).get(operation_name, BODY_BYTES_MAX),
+            )
+            operation_routes.append(route)
+
+    async def reject(_request: Request) -> Response:
+        message = f"Sixfold does not support this operation; it supports {', '.join(sorted(handlers))}"
+        return _build_error_response(AwsError("UnknownOperationException", message), model, str(uuid.uuid4()))
+
+    methods, permission = ("GET", "POST", "PUT", "DELETE"), NoPermission("the response is always an error")
+    return [
+        *operation_routes,
+        Route(path=_ANY_OPERATION, endpoint=reject, methods=methods, allow=allow, permission=permission),
     ]
 
 
-def _build_endpoint(operation: OperationModel, handler: Handler, invalid_code: str, arn_prefix: str) -> Endpoint:
+def _build_endpoint(operation: OperationModel, handler: Handler) -> Endpoint:
     model = operation.service_model
 
     async def handle(request: Request) -> Response:
         request_id = str(uuid.uuid4())
         try:
             models.check_scope(model, request.scope.get("aws_service", ""))
-            parameters = _parse_parameters(operation, request, await request.body(), invalid_code)
-            parameters |= {
-                name: text.removeprefix(arn_prefix) for name, text in parameters.items() if isinstance(text, str)
-            }
-            validation.check(operation.input_shape, parameters, code=invalid_code)
+            parameters = _parse_parameters(operation, request, await request.body())
             result = await handler(_build_call(operation, request, request_id, parameters))
         except AwsError as aws_error:
             return _build_error_response(aws_error, model, request_id)
@@ -88,10 +106,11 @@ def _build_call(operation: OperationModel, request: Request, request_id: str, pa
         request.headers.get("user-agent", "")[:256],
         request.scope.get("aws_region", ""),
         endpoint.is_tls(request.scope),
+        request.headers.get("amz-sdk-invocation-id", ""),
     )
 
 
-def _parse_parameters(operation: OperationModel, request: Request, body: bytes, invalid_code: str) -> dict[str, Any]:
+def _parse_parameters(operation: OperationModel, request: Request, body: bytes) -> dict[str, Any]:
     """Collects the parameters of `operation` from the request's path, query, headers and body. Raises AwsError."""
     shape = operation.input_shape
     if shape is None:
@@ -107,9 +126,12 @@ def _parse_parameters(operation: OperationModel, request: Request, body: bytes, 
         location = member.serialization.get("location")
         if location is not None:
             parameters.pop(name, None)
-            text = locations[location].get(member.serialization["name"])
-            if text is not None:
-                parameters[name] = parser.parse_text(member, text, code=invalid_code)
+            key = member.serialization["name"]
+            if isinstance(member, ListShape):
+                texts = request.query_params.getlist(key)
+                parameters[name] = [parser.parse_text(member.member, text, code=INVALID) for text in texts]
+            elif (text := locations[location].get(key)) is not None:
+                parameters[name] = parser.parse_text(member, text, code=INVALID)
     if payload and body:
         member = shape.members[payload]
         parameters[payload] = parser.parse_json(member, body) if isinstance(member, StructureShape) else body
@@ -132,6 +154,8 @@ def _build_response(operation: OperationModel, result: Mapping[str, Any], reques
         else:
             body_members[name] = value
     payload = shape.serialization.get("payload")
+    if status == 204:
+        return Response(status_code=status, headers=headers)
     body = body_members.get(payload, b"") if payload else serializer.serialize_json(shape, body_members)
     return Response(body, status, headers, JSON if body else None)
 

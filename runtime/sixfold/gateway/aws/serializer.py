@@ -85,6 +85,7 @@ def serialize_rest_error(error: AwsError, model: ServiceModel, status: int) -> b
     shape = model.shape_for_error_code(error.code)
     names = ("Type", "message") if shape is None else tuple(shape.members)
     members = {"Type": "User" if status < 500 else "Service", "message": error.message, "Message": error.message}
+    members |= error.members
     return msgspec.json.encode({name: members[name] for name in names if name in members})
 
 

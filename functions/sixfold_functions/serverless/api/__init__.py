@@ -1,0 +1,1 @@
+"""AWS Lambda's API on the catalog: functions, versions, aliases, concurrency and tags."""

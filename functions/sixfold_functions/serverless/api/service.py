@@ -1,0 +1,89 @@
+"""The table of Lambda's operations, with their permissions."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from botocore.model import OperationModel
+
+from sixfold.aws_lambda import members
+from sixfold.aws_lambda import routes as framework
+from sixfold.aws_lambda.api import INVOKE_ACTION
+from sixfold.aws_lambda.request import INVALID
+from sixfold.gateway import Gateway, Route
+from sixfold.gateway.aws import rest
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.permissions import NO_RESOURCE, Permission, declare
+from sixfold.gateway.signed_requests import BUFFERED_BYTES_MAX
+from sixfold_functions.aws import frame
+from sixfold_functions.aws.operation import Access, Operation
+from sixfold_functions.serverless.api import aliases, concurrency, downloads, functions, tags
+from sixfold_functions.serverless.api.request import LambdaRequest
+from sixfold_functions.serverless.build.errors import BuildError
+from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.isolation.variables import VariablesError
+
+OPERATIONS: dict[str, Operation[LambdaRequest]] = {
+    **{name: Operation(run, Access.READ) for name, run in framework.READS.items()},
+    **{name: Operation(run, Access.WRITE) for name, run in framework.WRITES.items()},
+    "CreateFunction": Operation(functions.create_function, Access.LOCKED_WRITE),
+    "UpdateFunctionCode": Operation(functions.update_function_code, Access.LOCKED_WRITE),
+    "UpdateFunctionConfiguration": Operation(functions.update_function_configuration, Access.LOCKED_WRITE),
+    "DeleteFunction": Operation(functions.delete_function, Access.LOCKED_WRITE),
+    "PublishVersion": Operation(functions.publish_version, Access.LOCKED_WRITE),
+    "ListVersionsByFunction": Operation(functions.list_versions_by_function, Access.READ),
+    "GetFunctionCodeSigningConfig": Operation(functions.get_function_code_signing_config, Access.READ),
+    "CreateAlias": Operation(aliases.create_alias, Access.LOCKED_WRITE),
+    "UpdateAlias": Operation(aliases.update_alias, Access.LOCKED_WRITE),
+    "DeleteAlias": Operation(aliases.delete_alias, Access.LOCKED_WRITE),
+    "GetAlias": Operation(aliases.get_alias, Access.READ),
+    "ListAliases": Operation(aliases.list_aliases, Access.READ),
+    "PutFunctionConcurrency": Operation(concurrency.put_function_concurrency, Access.LOCKED_WRITE),
+    "DeleteFunctionConcurrency": Operation(concurrency.delete_function_concurrency, Access.LOCKED_WRITE),
+    "GetFunctionConcurrency": Operation(concurrency.get_function_concurrency, Access.READ),
+    "TagResource": Operation(tags.tag_resource, Access.LOCKED_WRITE),
+    "UntagResource": Operation(tags.untag_resource, Access.LOCKED_WRITE),
+    "ListTags": Operation(tags.list_tags, Access.READ),
+}
+_FUNCTION = "arn:aws:lambda:*:function:*"
+_MAPPING = "arn:aws:lambda:*:event-source-mapping:*"
+DECLARATIONS = {
+    **declare("lambda", OPERATIONS, _FUNCTION),
+    **declare("lambda", ("ListFunctions", "CreateEventSourceMapping", "ListEventSourceMappings"), NO_RESOURCE),
+    **declare("lambda", ("GetEventSourceMapping", "UpdateEventSourceMapping", "DeleteEventSourceMapping"), _MAPPING),
+    **declare("lambda", ("TagResource", "UntagResource", "ListTags"), _FUNCTION, _MAPPING),
+    "Invoke": Permission((INVOKE_ACTION,), (_FUNCTION,)),
+}
+
+
+@contextlib.contextmanager
+def _translate_errors(_operation: OperationModel) -> Iterator[None]:
+    try:
+        yield
+    except BuildError as error:
+        raise AwsError(INVALID, f"Could not unzip uploaded file: {error}") from error
+    except VariablesError as error:
+        # Only Invoke has errors for the state of a key.
+        raise AwsError(INVALID if error.code.startswith("KMS") else error.code, str(error)) from error
+
+
+LAMBDA = frame.Api(
+    name=framework.SERVICE,
+    addresses=(),
+    operations=OPERATIONS,
+    declarations=DECLARATIONS,
+    store=STORE,
+    request_type=LambdaRequest,
+    source="/lambda/api",
+    validate=members.validate,
+    translate_errors=_translate_errors,
+)
+
+
+def serve(gateway: Gateway) -> list[Route]:
+    """Replaces the framework's form of Lambda's API in `gateway`. Returns the other routes that it needs."""
+    limits = dict.fromkeys(("CreateFunction", "UpdateFunctionCode"), BUFFERED_BYTES_MAX)
+    handlers = frame.build_handlers(gateway, LAMBDA)
+    gateway.rest_apis[LAMBDA.name] = rest.routes(LAMBDA.name, handlers, DECLARATIONS, limits)
+    return [downloads.build_route(gateway.process)]

@@ -1,0 +1,1 @@
+"""Calls the functions of the catalog, for Invoke and for event source mappings."""

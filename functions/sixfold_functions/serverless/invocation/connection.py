@@ -1,0 +1,85 @@
+"""The private socket by which the gateway and `serverless.invoke` ask the host to call a function.
+
+A connection carries one `Request` and one `Reply` as MessagePack. Each side ends its message by closing its direction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import msgspec
+
+from sixfold import platform
+from sixfold.aws_lambda.invoke import Outcome
+from sixfold.backoff import Backoff
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.supervisor import control
+from sixfold.worker.retry import AbandonedError
+from sixfold_events.types.aws_lambda import FunctionInvocationRequested
+
+THROTTLED = "TooManyRequestsException"
+UNAVAILABLE = "ServiceException"
+DISABLED = "ReservedConcurrentExecutions is 0"
+"""The end of the message that throttles a function which may not run at all."""
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A call of a function."""
+
+    invocation: FunctionInvocationRequested
+    is_dry_run: bool = False
+    """Whether only the payload is checked."""
+
+
+class Rejection(msgspec.Struct, frozen=True):
+    """The fields of an AwsError."""
+
+    code: str
+    message: str
+    members: dict[str, str]
+
+
+Reply = Outcome | Rejection
+
+
+def get_socket_path(data_dir: Path) -> Path:
+    """Returns the host's socket. Only the system's user can enter its directory, and no sandbox has it."""
+    return data_dir / control.DIRECTORY / "serverless.sock"
+
+
+async def call(process: Process, request: Request) -> Outcome:
+    """Sends a call to the host, and returns its outcome. Raises AwsError if it is rejected or the host does not run."""
+    try:
+        with platform.open_socket_address(get_socket_path(process.data_dir)) as address:
+            reader, writer = await asyncio.open_unix_connection(address)
+        with contextlib.closing(writer):
+            writer.write(msgspec.msgpack.encode(request))
+            writer.write_eof()
+            reply: Reply = msgspec.msgpack.decode(await reader.read(), type=Reply)
+    except (OSError, msgspec.DecodeError) as error:
+        message = "The process serverless.host does not run, or has ended during the call; check `sixfold status`"
+        raise AwsError(UNAVAILABLE, message, status=503) from error
+    if isinstance(reply, Rejection):
+        rejection = AwsError(reply.code, reply.message)
+        rejection.members.update(reply.members)
+        raise rejection
+    return reply
+
+
+async def call_when_free(process: Process, invocation: FunctionInvocationRequested) -> Outcome:
+    """Like `call`, but waits while the function is throttled or the host does not run.
+
+    As on Lambda, it does not wait for a reserved concurrency of 0. Raises AbandonedError if the process stops.
+    """
+    backoff = Backoff(0.02, 2.0)
+    while not process.stopping.is_set():
+        try:
+            return await call(process, Request(invocation))
+        except AwsError as error:
+            if error.code not in (THROTTLED, UNAVAILABLE) or error.message.endswith(DISABLED):
+                raise
+        await process.unless_stopped(process.clock.sleep(backoff.next_delay_s()))
+    raise AbandonedError("the process stops")

@@ -1,0 +1,78 @@
+"""The part of the host that answers calls on its socket, and runs the event source mappings of the catalog."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import random
+import sys
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+
+from sixfold import platform
+from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
+from sixfold.files import private_files
+from sixfold.gateway.aws.errors import AwsError
+from sixfold.process import Process
+from sixfold.worker.settings import DEFAULT
+from sixfold_functions.serverless.invocation import connection, mappings
+from sixfold_functions.serverless.invocation.invoker import Invoker
+
+
+async def serve(process: Process) -> None:
+    """Serves calls until the process is asked to stop. Running calls then get the time that a worker's calls get."""
+    invoker = Invoker(process, random.SystemRandom())
+    runner = EventSourceMappingRunner(process, {}, build_hosted=functools.partial(mappings.build_target, invoker))
+    async with asyncio.TaskGroup() as tasks:
+        sweeping = tasks.create_task(invoker.sweep(), name="close idle sandboxes")
+        running = tasks.create_task(runner.run(process.stopping), name="run event source mappings")
+        async with _listen(process, invoker):
+            await process.stopping.wait()
+        await running
+        sweeping.cancel()
+
+
+@contextlib.asynccontextmanager
+async def _listen(process: Process, invoker: Invoker) -> AsyncIterator[None]:
+    path = connection.get_socket_path(process.data_dir)
+    private_files.make_directory(path.parent)
+    path.unlink(missing_ok=True)
+    calls: set[asyncio.Task[None]] = set()
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(_answer(invoker, reader, writer), name="invocation")
+        calls.add(task)
+        task.add_done_callback(calls.discard)
+        task.add_done_callback(lambda _: writer.close())
+
+    # From 3.13, asyncio deletes the socket by its address, which is no longer valid by then.
+    options: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+    with platform.open_socket_address(path) as address:
+        server = await asyncio.start_unix_server(accept, address, **options)
+    try:
+        path.chmod(0o600)
+        yield
+        server.close()
+        if calls:
+            await asyncio.wait(calls, timeout=DEFAULT.drain_s)
+    finally:
+        server.close()
+        path.unlink(missing_ok=True)
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+
+
+async def _answer(invoker: Invoker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.suppress(OSError, msgspec.DecodeError):  # the caller has ended
+        request = msgspec.msgpack.decode(await reader.read(), type=connection.Request)
+        try:
+            reply: connection.Reply = await invoker.call(request.invocation, is_dry_run=request.is_dry_run)
+        except AwsError as error:
+            reply = connection.Rejection(error.code, error.message, error.members)
+        writer.write(msgspec.msgpack.encode(reply))
+        writer.close()
+        await writer.wait_closed()

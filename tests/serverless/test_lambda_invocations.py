@@ -1,0 +1,139 @@
+"""Calls of the functions of the catalog, in their sandboxes: by Invoke and by event source mappings."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.serverless import hosts
+from tests.serverless.lambda_cloud import Cloud, open_cloud, pack
+from tests.support.waiting import eventually
+
+from sixfold.bus import NewRecord, TopicSpec
+from sixfold.worker import dead_letters
+from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
+from sixfold_functions.serverless.isolation.launch import DATA
+from sixfold_functions.serverless.model import Declaration
+
+pytestmark = pytest.mark.slow
+ORDERS = {"FunctionName": "orders"}
+ARN = "arn:aws:lambda:local:000000000000:function:orders"
+INVALID, THROTTLED = "InvalidParameterValueException", "TooManyRequestsException"
+
+
+@pytest.fixture
+async def cloud(tmp_path: Path) -> AsyncIterator[Cloud]:
+    async with open_cloud(tmp_path) as cloud:
+        yield cloud
+
+
+async def route(cloud: Cloud, weight: float) -> None:
+    await cloud.call("update_alias", **ORDERS, Name="live", RoutingConfig={"AdditionalVersionWeights": {"2": weight}})
+
+
+async def create_two_versions(cloud: Cloud, **members: Any) -> None:
+    await cloud.create(Publish=True, Timeout=60, **members)
+    # A package of the archive wins over the one that Sixfold uses.
+    code = pack("two", msgspec="raise RuntimeError('not that of Sixfold')")
+    await cloud.call("update_function_code", **ORDERS, ZipFile=code, Publish=True)
+    await cloud.call("create_alias", **ORDERS, Name="live", FunctionVersion="1")
+
+
+async def test_a_call_runs_the_version_of_its_qualifier_within_its_limits(cloud: Cloud) -> None:
+    await create_two_versions(cloud, Environment={"Variables": {"COLOR": "red"}})
+    first = await cloud.call("invoke", **ORDERS, Qualifier="live", LogType="Tail")
+    result = first["Payload"]
+    assert (result["label"], result["version"], result["arn"], result["color"]) == ("one", "1", f"{ARN}:live", "red")
+    assert "Version: 1\nlabel one\nEND" in base64.b64decode(first["LogResult"]).decode()
+    assert (await cloud.invoke("orders:1"))["Payload"]["stream"] == result["stream"]
+    assert (await cloud.invoke("orders:1", do="identify"))["Payload"].endswith(":assumed-role/runner/orders")
+    for weight, expected in ((0.0, {"1"}), (1.0, {"2"}), (0.5, {"1", "2"})):
+        await route(cloud, weight)
+        responses = [await cloud.invoke("orders:live") for _ in range(30 if weight == 0.5 else 5)]
+        assert {response["ExecutedVersion"] for response in responses} == expected
+        assert all(response["ExecutedVersion"] == response["Payload"]["version"] for response in responses)
+
+    failed = await cloud.invoke("orders:1", do="allocate")
+    assert (failed["FunctionError"], failed["Payload"]["errorType"]) == ("Unhandled", "Runtime.OutOfMemory")
+    await cloud.call("update_function_configuration", **ORDERS, Timeout=1)
+    assert (await cloud.invoke(do="hold"))["Payload"]["errorType"] == "Sandbox.Timedout"
+    await cloud.call("update_function_configuration", **ORDERS, Handler="msgspec.handler")
+    assert (await cloud.invoke())["Payload"]["errorMessage"] == "not that of Sixfold"
+
+
+async def test_reserved_concurrency_holds_for_calls_events_and_mappings(cloud: Cloud) -> None:
+    call, system = cloud.call, cloud.system
+    await create_two_versions(cloud)
+    await system.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=1)
+    holder = asyncio.create_task(cloud.invoke("orders:1", do="hold"))
+    await eventually(lambda: "holding" in cloud.read_log(), "the only slot is taken")
+
+    await system.bus.publish([NewRecord("orders", b"{}")])
+    source = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON", "MaximumRetryAttempts": 0, "BatchSize": 1}
+    mapping = await call("create_event_source_mapping", FunctionName="orders:live", **source)
+    await call("invoke", FunctionName="orders:2", InvocationType="Event")
+    assert await call.get_rejection(THROTTLED, "invoke", FunctionName="orders:2") == "Rate Exceeded."
+    await eventually(lambda: system.bus.list_members(mapping["UUID"]), "the mapping consumes")
+    assert cloud.read_log() == "label one\nholding\n"
+    application = (await STORE.read(system.process))[APPLICATIONS]["orders"]
+    (system.data_dir / DATA / application.id / "open").touch()
+    await holder
+    await eventually(lambda: f"batch one [0] {ARN}:live" in cloud.read_log(), "the batch is handled")
+    await eventually(lambda: "label two" in cloud.read_log(), "the event is handled")
+
+    await call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=0)
+    await system.bus.publish([NewRecord("orders", b"{}")])
+    await call.get_rejection(THROTTLED, "invoke", **ORDERS)
+    await call("invoke", **ORDERS, InvocationType="Event")
+    [letter] = await eventually(lambda: system.records("serverless.invoke.dlq"), "the event is a dead letter")
+    assert "is 0" in dead_letters.parse_dead_letter(letter).error_message
+    await route(cloud, 1.0)
+    await call("delete_function_concurrency", **ORDERS)
+    await eventually(lambda: "batch two [1]" in cloud.read_log(), "the batch that has waited goes to the new version")
+    assert not await system.records(f"lambda.{mapping['UUID']}.dlq")
+
+
+MODULE = """
+from sixfold import Context, Event, function
+
+class Asked(Event, topic="asked"):
+    name: str
+
+class Greeted(Event, topic="greeted"):
+    name: str
+
+@function(on=Asked, emits=[Greeted])
+async def greet(asked: Asked, ctx: Context) -> str:
+    print("greeting", asked.name)
+    ctx.emit(Greeted(name=asked.name))
+    return f"hello {asked.name}"
+
+@function(on=Asked, tables={"counts": int})
+async def count(asked: Asked, ctx: Context) -> None: ...
+"""
+
+
+async def test_a_released_application_can_be_read_and_invoked_but_not_changed(cloud: Cloud) -> None:
+    call, catalog = cloud.call, hosts.Host(cloud.system.process, "")
+    await cloud.system.bus.create_topics([TopicSpec(name="greeted", partitions=1)])
+    declarations = [Declaration(name=name, topics=("asked",)) for name in ("greet", "count")]
+    await catalog.move_alias(await catalog.publish_version(MODULE, declarations))
+    assert "shop" in [function["FunctionName"] for function in (await call("list_functions"))["Functions"]]
+    assert (await call("get_alias", FunctionName="shop", Name="live"))["FunctionVersion"] == "1"
+    response = await call("invoke", FunctionName="greet", Payload=json.dumps({"name": "ada"}), LogType="Tail")
+    assert (response["Payload"], response["ExecutedVersion"]) == ("hello ada", "1")
+    assert "Version: 1\ngreeting ada" in base64.b64decode(response["LogResult"]).decode()
+    assert len(await cloud.system.records("greeted")) == 1
+    await call.get_rejection("InvalidRequestContentException", "invoke", FunctionName="greet", InvocationType="Event")
+    assert "has tables" in await call.get_rejection(INVALID, "invoke", FunctionName="count")
+    assert "greet, count" in await call.get_rejection(INVALID, "invoke", FunctionName="shop")
+    assert "Code" not in await call("get_function", FunctionName="greet")
+    for operation, members in (("delete_function", {}), ("delete_alias", {"Name": "live"}), ("publish_version", {})):
+        assert "sixfold release" in await call.get_rejection(INVALID, operation, FunctionName="shop", **members)
+    await call.get_rejection("ResourceConflictException", "create_function", **cloud.build_request("greet"))
