@@ -168,7 +168,7 @@ class ExecutionEnvironment:
         self._interpreter = interpreter
         self._log_stream = log_stream
         self._memory_limit: asyncio.Future[str] | None = None
-        self._closing: asyncio.Future[object] | None = None
+        self._closing: asyncio.Future[Any] | None = None
         self._log: Callable[[bytes], None] | None = None
         self.process = ChildProcess(configuration.name, self._on_output, reply_bytes_max=REPLY_BYTES_MAX)
 

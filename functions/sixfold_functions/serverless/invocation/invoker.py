@@ -106,7 +106,8 @@ class Invoker:
         with _translate_errors():
             catalog = await STORE.read(self._process)
         application = routing.find_application(catalog, invocation.function)
-        version = application and routing.find_version(catalog, application, invocation.qualifier, self._rng.random())
+        sample = self._rng.random()
+        version = routing.find_version(catalog, application, invocation.qualifier, sample) if application else None
         if application is None or version is None:
             arn = Reference(invocation.function, invocation.qualifier).format_arn()
             raise AwsError("ResourceNotFoundException", f"Function not found: {arn}")
