@@ -47,8 +47,8 @@ TARGETS = ("worker", "fork server", "serverless.host", "functions")
 EVENTS_PER_S, EVENTS_PER_CALL, ACCOUNTS, POISON_RATE = 300, 6, 120, 0.01
 CANARY_S, BROKEN_CANARY_S = 2, 60
 """A broken version is rolled back long before the end of its canary."""
-KILL_DELAY_MAX_S = 2.5
-"""A kill comes up to this long after the checks have passed."""
+SHIFT_S = 1.0
+"""About how long a shift or a rollback takes. A kill comes between the checks and the expected end of its release."""
 STEP_TIMEOUT_S, DRAIN_TIMEOUT_S = 240.0, 60.0
 
 
@@ -69,10 +69,11 @@ def plan_steps(release_count: int, rollback_count: int, rng: random.Random) -> l
     kinds = [("", 0 if index % 5 == 4 else CANARY_S, index % 2 == 0) for index in range(release_count)]
     kinds += [(FUNCTION_NAMES[index % 2], BROKEN_CANARY_S, index % 4 >= 2) for index in range(rollback_count)]
     rng.shuffle(kinds)
-    return [
-        Step(broken, canary_s, next(targets) if has_kill else "", rng.uniform(0, KILL_DELAY_MAX_S))
-        for broken, canary_s, has_kill in kinds
-    ]
+    steps = []
+    for broken, canary_s, has_kill in kinds:
+        delay_s = rng.uniform(0, SHIFT_S + (0 if broken else canary_s))
+        steps.append(Step(broken, canary_s, next(targets) if has_kill else "", delay_s))
+    return steps
 
 
 class _Run:
