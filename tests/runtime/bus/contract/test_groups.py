@@ -170,12 +170,12 @@ async def wait_for_numbers(*expected: tuple[Consumer, set[int]]) -> None:
 
 
 async def test_a_number_has_one_owner_if_members_read_different_topics(bus: Bus, names: naming.Names) -> None:
-    old, new = await create_topic(bus, names("old"), 4), await create_topic(bus, names("new"), 2)
-    async with waiting.member(bus, names("g"), [old], 4) as one, bus.subscribe(names("g"), [old, new]) as two:
-        await wait_for_numbers((one, {2, 3}), (two, {0, 1}))
+    old, new = await create_topic(bus, names("old"), 3), await create_topic(bus, names("new"), 2)
+    async with waiting.member(bus, names("g"), [old], 3) as one, bus.subscribe(names("g"), [old, new]) as two:
+        await wait_for_numbers((one, {2}), (two, {0, 1}))
         assert len(two.assignment()) == 4
         async with bus.subscribe(names("g"), [old], placement=Placement(1, frozenset({0}))) as canary:
-            await wait_for_numbers((canary, {0}), (one, {2, 3}), (two, {1}))
+            await wait_for_numbers((canary, {0}), (one, {2}), (two, {1}))
 
 
 async def test_a_number_goes_to_the_highest_priority_that_accepts_it(bus: Bus, names: naming.Names) -> None:
