@@ -120,7 +120,8 @@ async def test_an_alias_protects_its_versions_and_pages_omit_nothing(cloud: Clou
     described = await call("get_function_configuration", FunctionName="orders:live")
     assert (described["FunctionArn"], described["Version"]) == (f"{ARN}:live", "3")
 
-    versions, marker = [], {}
+    versions: list[str] = []
+    marker: dict[str, str] = {}
     while not versions or marker:
         page = await call("list_versions_by_function", **ORDERS, MaxItems=5, **marker)
         versions += [version["Version"] for version in page["Versions"]]
