@@ -557,3 +557,8 @@ def find_file_system_type(path: Path) -> str | None:
         if resolved.is_relative_to(mount_point) and len(mount_point) >= len(longest):
             longest, kind = mount_point, file_system.split(" ")[0]
     return kind
+
+
+def get_processor() -> str:
+    """Returns the kernel's name for the processor, for example `x86_64`."""
+    return os.uname().machine

@@ -300,10 +300,12 @@ KINDS = {
 """By the operation that creates the resource."""
 WITHOUT_ROW = {
     "Sixfold chooses its id, and it has no name": """CreateAccessKey UploadSSHPublicKey CreatePolicyVersion CreateKey
-        ReplicateKey CreateGrant CreateCommit CreateUnreferencedMergeCommit CreatePullRequest CreateDeployment""",
+        ReplicateKey CreateGrant CreateCommit CreateUnreferencedMergeCommit CreatePullRequest CreateDeployment
+        CreateEventSourceMapping""",
     "it is part of another resource": """PutUserPolicy PutGroupPolicy PutRolePolicy PutUserPermissionsBoundary
         PutRolePermissionsBoundary PutKeyPolicy CreateBranch PutFile PutCommentReaction CreatePullRequestApprovalRule
-        PutRepositoryTriggers RegisterApplicationRevision PutPipelineRetention""",
+        PutRepositoryTriggers RegisterApplicationRevision PutPipelineRetention PutFunctionConcurrency""",
+    "test_lambda_api.py deletes and re-creates a function": "CreateFunction",
     "test_connections.py deletes and re-creates its mirror": "PutConnection",
     "it is a setting that others choose by name": """CreateDeploymentConfig CreateFleet CreateLoadBalancer
         PutGitHubAccountToken""",

@@ -160,7 +160,7 @@ async def test_a_rejected_function_is_not_created(cloud: Cloud) -> None:
     assert (await cloud.create(Code={"ZipFile": large}))["CodeSize"] == len(large)
 
 
-async def test_policies_decide_and_nobody_gains_more_than_their_own(cloud: Cloud) -> None:
+async def test_policies_decide_and_a_user_gains_no_further_permission(cloud: Cloud) -> None:
     await cloud.create(Publish=True, Tags={"team": "shop"})
     await cloud.create("other")
     condition = {"StringEquals": {"aws:ResourceTag/team": "shop"}}

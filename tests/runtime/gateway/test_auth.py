@@ -45,7 +45,7 @@ def all_routes(gateway: RunningGateway) -> list[Route]:
     for installed_capability in catalog.capabilities:
         if installed_capability.routes:
             routes += capability.resolve(installed_capability.routes)(context)
-    return routes
+    return routes + [route for api_routes in context.rest_apis.values() for route in api_routes]
 
 
 def example_path(route: Route) -> str:
@@ -76,7 +76,9 @@ async def test_only_health_webhooks_and_web_identity_calls_are_public(gateway: R
     webhooks = {("POST", "/pipeline/connections/{repository}"), ("POST", "/pipeline/webhooks/{id}/trigger")}
     # The dashboard checks its own tokens: tests/dashboard/test_access.py.
     dashboard = {("GET", "/dashboard"), *((method, "/dashboard/{path:path}") for method in ("GET", "POST", "DELETE"))}
-    assert public <= {("GET", "/health"), ("POST", "/"), *webhooks, *dashboard}
+    # GetFunction returns this URL with a signature: tests/serverless/test_lambda_api.py.
+    code = ("GET", "/lambda/code/{application_id}/{digest}/{expires_at_s}")
+    assert public <= {("GET", "/health"), ("POST", "/"), *webhooks, *dashboard, code}
     assert ("GET", "/health") in public
 
 

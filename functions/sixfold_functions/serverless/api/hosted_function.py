@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import base64
 import datetime
-import platform
 from collections.abc import Sequence
 from typing import Any
 
+from sixfold import platform
 from sixfold.aws_lambda import members
 from sixfold.aws_lambda.api import RUNTIME
 from sixfold.aws_lambda.invoke import Outcome
@@ -21,7 +21,7 @@ from sixfold_functions.serverless.invocation import connection, routing
 from sixfold_functions.serverless.isolation.variables import VariablesError, decrypt_variables
 from sixfold_functions.serverless.model import Application, Version
 
-ARCHITECTURE = {"aarch64": "arm64"}.get(platform.machine(), platform.machine())
+ARCHITECTURE = {"aarch64": "arm64"}.get(platform.get_processor(), platform.get_processor())
 """Lambda's name for the processor of this machine."""
 
 

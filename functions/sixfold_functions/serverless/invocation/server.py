@@ -43,7 +43,7 @@ async def _listen(process: Process, invoker: Invoker) -> AsyncIterator[None]:
     calls: set[asyncio.Task[None]] = set()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.create_task(_answer(invoker, reader, writer), name="invocation")
+        task = asyncio.create_task(_reply(invoker, reader, writer), name="invocation")
         calls.add(task)
         task.add_done_callback(calls.discard)
         task.add_done_callback(lambda _: writer.close())
@@ -66,7 +66,7 @@ async def _listen(process: Process, invoker: Invoker) -> AsyncIterator[None]:
         await asyncio.gather(*calls, return_exceptions=True)
 
 
-async def _answer(invoker: Invoker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _reply(invoker: Invoker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(OSError, msgspec.DecodeError):  # the caller has ended
         request = msgspec.msgpack.decode(await reader.read(), type=connection.Request)
         try:
