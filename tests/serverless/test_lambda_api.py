@@ -191,3 +191,14 @@ async def test_policies_decide_and_a_user_gains_no_further_permission(cloud: Clo
         "create_event_source_mapping", FunctionName="other", **SOURCE | {"Topics": ["iam.calls"]}, Enabled=False
     )
     assert "ReadData" in await wide.get_rejection(DENIED, "update_event_source_mapping", UUID=foreign["UUID"], **ORDERS)
+
+
+async def test_variables_under_a_key_of_the_user_need_that_key(cloud: Cloud) -> None:
+    key = (await cloud.connect("kms")("create_key"))["KeyMetadata"]["Arn"]
+    environment = {"Variables": {"COLOR": "red"}}
+    await cloud.create(Environment=environment)
+    assert (await cloud.call("update_function_configuration", **ORDERS, KMSKeyArn=key))["Environment"] == environment
+    user = await cloud.create_user("user", allow("lambda:*"))
+    described = await user("get_function_configuration", **ORDERS)
+    assert list(described["Environment"]) == ["Error"]
+    await user.get_rejection(INVALID, "update_function_configuration", **ORDERS, KMSKeyArn="")
