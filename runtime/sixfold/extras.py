@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+import os
 import shlex
 import sys
 
@@ -20,6 +21,8 @@ MODULES = {
     "reload": ("watchfiles",),
 }
 """The top-level modules that each extra installs."""
+RELEASED_MARKER = "released"
+"""A file in the virtual environment of a released version."""
 
 
 class MissingExtraError(UsageError):
@@ -38,7 +41,9 @@ def is_installed(extra: str | None) -> bool:
 
 
 def install_command(extra: str) -> str:
-    """Returns the shell command that adds `extra` to this installation."""
+    """Returns the shell command that adds `extra` to this installation, or for released code what to do instead."""
+    if os.path.exists(os.path.join(sys.prefix, RELEASED_MARKER)):
+        return f"add sixfold[{extra}] to the requirements of the project, and release it again"
     # The pip of another environment would look the name up on PyPI, where Sixfold is not published.
     return f"{shlex.quote(sys.executable)} -m pip install 'sixfold[{extra}]'"
 

@@ -75,7 +75,8 @@ async def test_code_sees_only_the_core_and_the_extras_that_it_names(process: Pro
     source = f"import importlib.util as util; print(*filter(util.find_spec, {names}))"
     plain = await lock(process, {"src/helper.py": ""})
     assert plain.code.lock_digest == ""
-    assert await run(process, plain, source) == "sixfold msgspec app helper"
+    output = await run(process, plain, f"{source}; from sixfold import extras; print(extras.install_command('otel'))")
+    assert output.startswith("sixfold msgspec app helper\nadd sixfold[otel] to the requirements")
     extended = await lock(process, {"requirements.txt": "sixfold[gateway]>=0.1"})
     assert await run(process, extended, source) == "sixfold msgspec app cryptography"
     handler = await store_version(process, {"requirements.txt": "ignored"}, runtime="python3.11")

@@ -26,6 +26,7 @@ import msgspec
 from packaging.utils import canonicalize_name
 
 from sixfold import platform
+from sixfold.extras import RELEASED_MARKER
 from sixfold.files import archive
 from sixfold.process import Process
 from sixfold_functions import sandbox
@@ -178,6 +179,7 @@ def _create_environment(target: Path, links: list[Path], path_lines: list[str]) 
     (target / "bin").mkdir(parents=True)
     (target / "bin" / "python").symlink_to(interpreter)
     (target / "pyvenv.cfg").write_text(f"home = {interpreter.parent}\ninclude-system-site-packages = false\n")
+    (target / RELEASED_MARKER).touch()
     site_packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(target)}))
     site_packages.mkdir(parents=True)
     caches = [path.parent / "__pycache__" for path in links if path.suffix == ".py"]
