@@ -20,7 +20,11 @@ async def start(process: Process, work: Work) -> serverless.Release:
     configuration = work.action.configuration
     options = _parse_options(configuration)
     name = configuration.get("ApplicationName") or serverless.derive_name(work.pipeline, options.entry_point)
-    call = await permission.open_call(process, work, "lambda:UpdateFunctionCode", serverless.format_arn(name))
+    try:
+        call = await permission.open_call(process, work, "lambda:UpdateFunctionCode", serverless.format_arn(name))
+    except permission.DeniedError as error:
+        advice = "A release also needs sixfold:ReleaseModule, and the first one lambda:CreateFunction"
+        raise permission.DeniedError(f"{error}. {advice}") from None
     try:
         await serverless.check_release(call, name, options)  # before the artifact is unpacked
         async with artifacts.open_scratch_directory(process) as scratch:
