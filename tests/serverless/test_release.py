@@ -122,7 +122,13 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
             http.post("/ann/releases", json={**body, "role": "admin"}),
         ]
         assert [response.status_code for response in denied] == [403] * 8
-        invalid = [{"archive": "AAAA"}, {"memory_mb": 1}, {"canary_s": -1}, {"variables": {"A B": ""}}, {"timeout": 1}]
+        invalid: list[Any] = [
+            {"archive": "AAAA"},
+            {"memory_mb": 1},
+            {"canary_s": -1},
+            {"variables": {"A B": ""}},
+            {"timeout": 1},
+        ]
         assert [http.post("/ann/releases", json=body | change).status_code for change in invalid] == [400] * 5
         assert http.post("/ann/rollback", content=bytes(2000)).status_code == 413
         path = f"/ann/releases/{http.post('/ann/releases', json=body).json()['id']}"
