@@ -86,7 +86,7 @@ async def test_no_policy_lets_a_user_use_or_choose_the_services_key(system: Syst
     assert (await principals.rejected(kms.create_alias, **alias))[0] == "NotAuthorizedException"
 
     blob, _, _ = msgspec.msgpack.decode(await encrypt_variables(system.process, ID, VARIABLES, application=NAME))
-    context = {"aws:lambda:FunctionArn": role.format_function_arn(NAME), "sixfold:ApplicationId": ID}
+    context = {"aws:lambda:FunctionArn": role.format_function_arn(NAME), "sixfold:application-id": ID}
     operator = principals.client(system, "kms", await system.operator(), "local")
     await call(operator.decrypt, CiphertextBlob=blob, EncryptionContext=context)
     rejection = await principals.rejected(kms.decrypt, CiphertextBlob=blob, EncryptionContext=context)

@@ -162,7 +162,7 @@ async def decrypt_variables(process: Process, version: Version, caller: iam.Call
 
 
 def _build_context(application: str, application_id: str) -> dict[str, str]:
-    return {"aws:lambda:FunctionArn": role.format_function_arn(application), "sixfold:ApplicationId": application_id}
+    return {"aws:lambda:FunctionArn": role.format_function_arn(application), "sixfold:application-id": application_id}
 
 
 def _create_client(process: Process, credentials: iam.Credentials, kms_key_arn: str) -> kms.KmsClient:
