@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Collection
 from importlib import metadata
 from pathlib import Path
 
-from tests.support.waiting import collect
+from tests.support.waiting import collect, eventually
 
 from bench.broker import Broker, create_directory
 from bench.deploy.system import System, memory_mb, running
@@ -35,7 +35,7 @@ from sixfold_functions.serverless.host import autoscaler, fork_server
 APPLICATIONS = 10
 FUNCTIONS_PER_APPLICATION = 10
 TIMEOUT_S = 120.0
-SETTLE_S = 1.0
+QUIET_S = 1.0
 """Time without work before each start, so that the end of the last process is not measured."""
 COLD_APP = """
 import time
@@ -106,7 +106,7 @@ async def time_start_s(process: Process, name: str, command: Collection[str] = (
     """Returns the time from publishing an event to the handler's first line. With `command`, from starting that."""
     bus = process.require_bus()
     async with bus.assign([TopicPartition(f"{name}.started", 0)], start=LATEST) as consumer:
-        await asyncio.sleep(SETTLE_S)
+        await asyncio.sleep(QUIET_S)
         started_s = time.time()
         await bus.publish([NewRecord(f"{name}.asked", b"{}")])
         async with contextlib.AsyncExitStack() as stack:
@@ -147,15 +147,16 @@ async def read_memory_mb(system: System) -> float:
     """Returns the PSS of all processes of the system, once no fork server of a version is left."""
     supervisor_pid = (await control.send_request(system.data_dir, "status")).pid
     host_pid = (await system.pids())["serverless.host"]
-    async with asyncio.timeout(TIMEOUT_S):
-        while list_descendants(host_pid) != [host_pid]:
-            await asyncio.sleep(0.5)
-    await asyncio.sleep(SETTLE_S)
+    await eventually(lambda: list_descendants(host_pid) == [host_pid], "the fork servers end", TIMEOUT_S)
+    await asyncio.sleep(QUIET_S)
     return sum(memory_mb(pid, "Pss") for pid in list_descendants(supervisor_pid))
 
 
 async def measure_memory(size: Scale) -> Outcome:
-    """Compares all processes of a system with one sleeping function, and with a hundred more."""
+    """Compares all processes of a system with one sleeping function, and with a hundred more.
+
+    The first release loads the code of releases, whatever their number. The details have the memory before it.
+    """
     environment = {autoscaler.IDLE_VARIABLE: "1", fork_server.IDLE_VARIABLE: "1"}
     applications = {"first": 1} | {f"app{number}": FUNCTIONS_PER_APPLICATION for number in range(APPLICATIONS)}
     totals_mb, names = [], list[str]()

@@ -86,7 +86,7 @@ def test_workers_stay_within_their_range_and_their_busy_partitions(
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_steady_load_settles_and_is_handled_in_time(seed: int) -> None:
+def test_a_steady_load_causes_no_flapping_and_is_handled_in_time(seed: int) -> None:
     rng = random.Random(seed)
     rates = [rng.choice([0, 0.2, 1]) * rng.uniform(5, 16) for _ in range(6)]
     history = simulate(Workers(1, 6), lambda _: rates, 1800, seed)

@@ -139,7 +139,9 @@ def build_functions(note: Callable[[str], None]) -> tuple[AnyFunction, ...]:
 
     rarely = function(name="rarely", workers=SLEEPS, every=datetime.timedelta(seconds=WAIT_S))(tick)
     often = function(name="often", workers=SLEEPS, every=datetime.timedelta(seconds=IDLE_S - 1))(tick)
-    return key_by.expand([remind, finish, flaky, stubborn, add_up, cache, feed, rarely, often, *list_functions(patient)])
+    return key_by.expand(
+        [remind, finish, flaky, stubborn, add_up, cache, feed, rarely, often, *list_functions(patient)]
+    )
 
 
 class TaskWorker:

@@ -42,11 +42,11 @@ class Sleeper:
     def __init__(self, host: Host, name: str) -> None:
         self.host, self.name, self.bus = host, name, host.process.require_bus()
 
-    async def ask(self, label: str, partition: int = 0, **times_s: float) -> None:
+    async def request(self, label: str, partition: int = 0, **times_s: float) -> None:
         value = json.dumps({"label": label, **times_s}).encode()
         await self.bus.publish([NewRecord(f"{self.name}.asked", value, partition=partition)])
 
-    async def read_answers(self, count: int) -> list[str]:
+    async def read_replies(self, count: int) -> list[str]:
         async with self.bus.assign([TopicPartition(f"{self.name}.answered", 0)]) as consumer:
             return [json.loads(record.value or b"")["label"] for record in await collect(consumer, count)]
 
@@ -55,12 +55,14 @@ class Sleeper:
         return await self.host.wait_for(self.name, lambda status: status.sleep and status != after)
 
 
+@pytest.fixture(autouse=True)
+def sleep_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(autoscaler.IDLE_VARIABLE, "0")
+
+
 @pytest.fixture
 async def sleeper(host: Host, names: naming.Names) -> Sleeper:
     name = names("sleeper")
-    await host.stop(kill=True)
-    host.variables[autoscaler.IDLE_VARIABLE] = "0"
-    await host.start()
     topics = [TopicSpec(name=f"{name}.asked", partitions=2), TopicSpec(name=f"{name}.answered", partitions=1)]
     await host.process.require_bus().create_topics(topics)
     declaration = Declaration(name=name, topics=(f"{name}.asked",), workers_min=0, workers_max=2)
@@ -71,22 +73,22 @@ async def sleeper(host: Host, names: naming.Names) -> Sleeper:
 async def test_an_event_wakes_a_function_which_has_left_its_group(sleeper: Sleeper) -> None:
     status = await sleeper.wait_for_sleep()
     assert (status.workers, await sleeper.bus.list_members(sleeper.name)) == ((), [])
-    await sleeper.ask("first")
-    assert await sleeper.read_answers(1) == ["first"]
+    await sleeper.request("first")
+    assert await sleeper.read_replies(1) == ["first"]
 
 
 @pytest.mark.long
 async def test_a_function_misses_nothing_that_happens_while_the_host_is_down(sleeper: Sleeper) -> None:
-    await sleeper.ask("first")
-    await sleeper.ask("timer", delay_s=25)
-    await sleeper.read_answers(1)
+    await sleeper.request("first")
+    await sleeper.request("timer", delay_s=25)
+    await sleeper.read_replies(1)
     await sleeper.wait_for_sleep()
     await sleeper.host.stop(kill=True)
     if sleeper.bus.url.startswith("kafka"):
         await brokers.delete_group(sleeper.bus.url, sleeper.name)  # as if its offsets had expired
-    await sleeper.ask("second", partition=1)
+    await sleeper.request("second", partition=1)
     await sleeper.host.start()
-    assert sorted(await sleeper.read_answers(3)) == ["first", "second", "timer"]
+    assert sorted(await sleeper.read_replies(3)) == ["first", "second", "timer"]
 
 
 @pytest.mark.long
@@ -97,7 +99,7 @@ async def test_transaction_markers_are_committed_and_cause_no_further_wakes(slee
     async with sleeper.bus.assign([source], group=f"{sleeper.name}.writer") as writer:
         record = NewRecord(topic, b'{"label":"atomic"}', partition=0)
         await writer.commit(records=[record], offsets={source: 0}, atomic=True)
-    assert await sleeper.read_answers(1) == ["atomic"]
+    assert await sleeper.read_replies(1) == ["atomic"]
     status = await sleeper.wait_for_sleep(after=before)
     assert status.sleep is not None
     assert status.sleep.idle is not None
@@ -107,8 +109,8 @@ async def test_transaction_markers_are_committed_and_cause_no_further_wakes(slee
 
 @pytest.mark.long
 async def test_a_backlog_gets_a_second_worker(sleeper: Sleeper) -> None:
-    await asyncio.gather(*(sleeper.ask(str(number), number % 2, work_s=0.2) for number in range(100)))
+    await asyncio.gather(*(sleeper.request(str(number), number % 2, work_s=0.2) for number in range(100)))
     await sleeper.host.wait_for(
         sleeper.name, lambda status: [worker.state for worker in status.workers] == ["running"] * 2
     )
-    assert sorted(map(int, await sleeper.read_answers(100))) == list(range(100))
+    assert sorted(map(int, await sleeper.read_replies(100))) == list(range(100))

@@ -52,7 +52,11 @@ class Autoscaler:
         now_s = self._process.clock.monotonic()
         self._scalers = {spec: self._scalers.get(spec) or Scaler(_get_range(spec), count, now_s) for spec in specs}
         self._idle = None
-        if self.sleep is not None and not _is_sleep_of(self.sleep, specs):
+        self._wake_if_outdated()
+
+    def _wake_if_outdated(self) -> None:
+        revisions = [(spec.version.id, spec.revision) for spec in self._scalers]
+        if self.sleep is not None and revisions != [(self.sleep.version_id, self.sleep.revision)]:
             self._waker.remove(self._name)
             self._wake()
 
@@ -78,10 +82,9 @@ class Autoscaler:
         bus = self._process.require_bus()
         if (idle := self._idle) is not None:
             [spec] = self._scalers
-            sleep = await wakers.create_sleep(bus, self._name, idle, spec.version.id, spec.revision)
-            if self._idle is idle:
-                self._idle = None
-                self.restore(sleep)
+            self._idle = None  # after an error, it gets a worker again
+            self.restore(await wakers.create_sleep(bus, self._name, idle, spec.version.id, spec.revision))
+            self._wake_if_outdated()
         if self.sleep is not None and self.is_waking and self._scalers:
             await wakers.prepare_offsets(bus, self._name, self.sleep)
             self.sleep, self.is_waking = None, False
@@ -106,10 +109,6 @@ def create_counters(name: str, idle: Idle) -> Counters:
         start=report.start,
         timeout_s=report.timeout_s,
     )
-
-
-def _is_sleep_of(sleep: Sleep, specs: Sequence[WorkerSpec]) -> bool:
-    return [(spec.version.id, spec.revision) for spec in specs] == [(sleep.version_id, sleep.revision)]
 
 
 def _get_range(spec: WorkerSpec) -> Workers:

@@ -144,9 +144,11 @@ class Waker:
         topic_count = 0
         while True:
             await self._clock.sleep(topic_monitor.compute_interval_s(TOPICS_S, topic_count))
-            with contextlib.suppress(errors.SixfoldError):  # `_read` reports it
+            try:
                 counts = await self._check_topics()
                 topic_count = len(counts) if _has_wildcard(self._sleepers) else 0
+            except errors.SixfoldError as error:
+                self._on_error(error)
 
     async def _check_topics(self) -> Mapping[str, int]:
         """Wakes the functions that have other partitions now. Returns the partition counts that it has read."""
@@ -160,9 +162,12 @@ class Waker:
     async def _poll_offsets(self) -> None:
         while True:
             for name, idle in list(self._sleepers.items()):
-                with contextlib.suppress(errors.SixfoldError):
+                try:
                     if sum((await self._bus.committed(name)).values()) != self._committed_totals.get(name):
                         self._wake(name, idle, "its offsets have changed")
+                except errors.SixfoldError as error:
+                    self._on_error(error)
+                    break
             await self._clock.sleep(OFFSETS_S)
 
     async def _read(self) -> None:
@@ -171,13 +176,15 @@ class Waker:
                 await self._check_topics()
                 await self._follow(dict(self._sleepers))
             except errors.SixfoldError as error:
-                structlog.get_logger().warning(
-                    "cannot wait for the events of sleeping functions", action="waker.failed", reason=str(error)
-                )
-                if not isinstance(error, BusUnavailableError | UnknownTopicError):
-                    for name, idle in list(self._sleepers.items()):
-                        self._wake(name, idle, "its topics cannot be watched")
+                self._on_error(error)
                 await self._clock.sleep(RETRY_S)
+
+    def _on_error(self, error: errors.SixfoldError) -> None:
+        """Wakes all functions, unless a retry can help."""
+        structlog.get_logger().warning("cannot watch the sleeping functions", action="waker.failed", reason=str(error))
+        if not isinstance(error, BusUnavailableError | UnknownTopicError):
+            for name, idle in list(self._sleepers.items()):
+                self._wake(name, idle, "its topics cannot be watched")
 
     async def _follow(self, sleepers: Mapping[str, Idle]) -> None:
         """Returns when all `sleepers` are awake. Raises BusError."""

@@ -132,7 +132,7 @@ class WorkerGroup:
         is_ready = all(worker.is_running for spec in specs for worker in self._list_active(spec))
         outdated = [worker for worker in self.workers if worker.spec not in specs]
         for worker in outdated:
-            # Until then it keeps the partitions that no new worker has used_slots, and gets back those of one that fails.
+            # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
             if is_ready or worker.has_ended or not worker.has_been_ready:
                 worker.retire()
         if specs and is_ready and not outdated and not self._autoscaler.is_waking:
