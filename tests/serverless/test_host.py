@@ -257,10 +257,13 @@ async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     ids=["generator", "global-generator", "socket", "thread"],
 )
 async def test_workers_do_not_share_what_the_import_has_created(shop: Shop, prelude: str, cause: str) -> None:
-    await shop.host.release(await shop.publish_version("", prelude, workers=PARTITIONS))
-    await eventually(lambda: shop.host.read_logs("released.*").count('"assigned"') >= PARTITIONS, "all have joined")
+    with_fixed_label = f"{prelude}\nimport functools; label = functools.cache(label)"
+    await shop.host.release(await shop.publish_version("", with_fixed_label, workers=PARTITIONS))
 
-    assert len(set(await shop.order())) == PARTITIONS
+    async def count_labels() -> int:
+        return len(set(await shop.order()))
+
+    await wait_until_equal(count_labels, PARTITIONS)  # the last rebalance may still run
     assert re.findall("the import has left (.*), so", shop.host.read_logs("forkserver.*")) == [cause] * bool(cause)
 
 
