@@ -27,6 +27,7 @@ INTRODUCTION = """\
 Each capability declares what it runs in its `handlers.py`.
 
 - A **function** (`@function`) handles one event or batch at a time. The framework consumes its topics, retries it and stores its state.
+- A **workflow** (`@workflow`) is two functions, which run a process of many steps, such as a [release](../docs/guides/releases.md).
 - A **service** (`@service`) is a process with its own loop, because it owns a disk, a port or another program.
 
 Requests over HTTP and SSH go to the gateway, which serves the routes of each capability. IAM and the schema registry have only
@@ -132,8 +133,10 @@ def iter_handlers(capability: Capability) -> Iterator[Handler]:
     for function in load_functions(capability):
         reads = _list_topics((*function.on, *function.reads))
         writes = _list_topics((*function.emits, *function.replies))
-        code = function.workflow.body if isinstance(function, WorkflowFunction) else function.handler
-        yield Handler(function.name, "function", code.__name__, function.summary, reads, writes)
+        kind, code = "function", function.handler
+        if isinstance(function, WorkflowFunction):
+            kind, code = "workflow", function.workflow.body
+        yield Handler(function.name, kind, code.__name__, function.summary, reads, writes)
     for service in load_services(capability):
         reads, writes = list(service.reads), list(service.writes)
         yield Handler(service.name, "service", service.run.__name__, service.summary, reads, writes)

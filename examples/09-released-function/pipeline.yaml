@@ -7,4 +7,5 @@ stages:
       - name: release
         category: Deploy
         function: greeter.py
+        application: greeter
         canary: 30s

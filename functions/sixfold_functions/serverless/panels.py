@@ -88,10 +88,10 @@ async def _list_functions(view: View, application: str) -> list[FunctionStatus]:
 
 def _to_status(function: FunctionStatus) -> Status:
     states = {worker.state for worker in function.workers}
-    if function.problem or "waiting" in states:
+    if function.problem or states & {"waiting", "halted"}:
         return Status("failing", "bad")
     if function.sleep is not None:
-        return Status("sleeping")
+        return blocks.status("sleeping")
     return blocks.status(next((state for state in ("running", "starting", "stopping") if state in states), "stopped"))
 
 
@@ -302,7 +302,7 @@ async def _render_release(view: View, catalog: Catalog, application: Application
         actions = await _build_rollback_actions(view, catalog, application)
     if release.comparisons:
         page_blocks.append(_build_comparison_table(release))
-    if not release.is_rollback:
+    if release.checks or not release.is_rollback:
         rows: list[Sequence[Cell]] = [
             (check.name, blocks.status("failed" if check.problems else "ok"), [*check.problems] or check.detail)
             for check in release.checks
