@@ -13,6 +13,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicPartition
 from sixfold.bus.base import Placement, Record
+from sixfold.functions import AnyFunction
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness
 from sixfold.worker.dead_letters import CanaryStoppedError
@@ -40,7 +41,8 @@ async def test_the_old_version_gets_the_record_in_order_and_with_all_its_attempt
         for order in events:
             await broken(order, ctx)
 
-    canary = function(**options, **({"ordering": "key", "concurrency": 4} if kind == "keys" else {}))(broken)
+    ordering: dict[str, Any] = {"ordering": "key", "concurrency": 4} if kind == "keys" else {}
+    canary: AnyFunction = function(**options, **ordering)(broken)
     if kind.endswith("batches"):
         canary = batched(canary, size=2)
     if kind == "failing batches":
