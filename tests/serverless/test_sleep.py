@@ -393,8 +393,8 @@ def test_sleeping_functions_finish_each_job_once_and_on_time(simulate: Callable[
         await asyncio.sleep(max(due_s for due_s, _ in system.expected_s.values()) + WAIT_S - system.clock.now())
         for name in system.topology.functions.keys() - {"often"}:
             await wait_for_sleep(system, name)
-        for due_s in range(first_s + WAIT_S - first_s % WAIT_S, int(system.clock.now()) - LATE_S, WAIT_S):
-            system.expected_s[f"rarely {due_s}"] = (due_s, due_s + LATE_S)
+        for tick_s in range(first_s + WAIT_S - first_s % WAIT_S, int(system.clock.now()) - LATE_S, WAIT_S):
+            system.expected_s[f"rarely {tick_s}"] = (tick_s, tick_s + LATE_S)
         for name, (due_s, latest_s) in system.expected_s.items():
             assert len(system.finished_s[name]) == 1, name
             assert due_s - 0.01 <= system.finished_s[name][0] <= latest_s, name

@@ -516,7 +516,7 @@ async def test_only_rebuildable_data_is_excluded(system: System) -> None:
 
 
 async def test_a_released_version_is_installed_again_after_a_restore(system: System) -> None:
-    files = {**build_wheel("greeting", "1.0"), "requirements.txt": f"{LOCAL_INDEX}greeting"}
+    files: dict[str, str | bytes] = {**build_wheel("greeting", "1.0"), "requirements.txt": f"{LOCAL_INDEX}greeting"}
     version, _ = await installation.lock_dependencies(system.process, await store_version(system.process, files), None)
     await installation.install(system.process, version)
     await system.step()

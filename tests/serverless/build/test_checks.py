@@ -41,7 +41,7 @@ def get_problems(checked: checks.Checked) -> dict[str, str]:
 
 
 async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(process: Process) -> None:
-    files = {
+    files: dict[str, str | bytes] = {
         **build_wheel("greeting", "1.0"),
         "requirements.txt": f"{LOCAL_INDEX}greeting",
         "src/shop/__init__.py": "",

@@ -89,8 +89,9 @@ class Shop:
 
     async def handle(self, name: str, order_id: str) -> None:
         """Runs a function or a workflow of the last variant on the same bus, until it has handled one order."""
-        options = {"bus": self.bus.url, "data_dir": self.process.data_dir, "clock": clocks.SystemClock()}
-        harness = await self.stack.enter_async_context(Harness(getattr(self.module, name), **options))
+        function, clock = getattr(self.module, name), clocks.SystemClock()
+        harness = Harness(function, bus=self.bus.url, data_dir=self.process.data_dir, clock=clock)
+        await self.stack.enter_async_context(harness)
         await harness.publish(self.module.Placed(id=order_id))
         await harness.until_idle()
         await harness.stop()  # closing it would delete its offsets and rows from Kafka

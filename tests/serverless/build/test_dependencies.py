@@ -84,7 +84,7 @@ async def test_code_sees_only_the_core_and_the_extras_that_it_names(process: Pro
 
 
 async def test_packages_are_compiled_shared_and_can_replace_those_of_the_core(process: Process) -> None:
-    files = {
+    files: dict[str, str | bytes] = {
         **build_wheel("greeting", "1.0", ["cronsim", "sixfold"], {"more.pth": "more", "more/nested.py": ""}),
         **build_wheel("cronsim", "99.0"),
         "requirements.txt": f"{LOCAL_INDEX}-r more/base.txt  # a comment\nwindows-only; os_name == 'nt'",
@@ -125,7 +125,7 @@ async def test_a_release_keeps_the_live_versions_and_a_reinstall_gives_the_same(
 @pytest.mark.parametrize("name", [*LOCK_FILES, "requirements.txt"])
 async def test_the_versions_and_hashes_of_a_lock_file_are_used(process: Process, name: str) -> None:
     text = LOCK_FILES.get(name, f"{LOCAL_INDEX}greeting==1.0 \\\n  --hash=sha256:HASH")
-    files = {**OLD, **NEW, "pyproject.toml": PYPROJECT}
+    files: dict[str, str | bytes] = {**OLD, **NEW, "pyproject.toml": PYPROJECT}
     version = await lock(process, {**files, name: text.replace("HASH", "0" * 64)})
     assert (await installation.read_lock(process, version)).lines == (f"greeting==1.0 --hash=sha256:{'0' * 64}",)
 
@@ -224,7 +224,10 @@ async def test_the_build_of_a_package_cannot_read_the_data_directory(process: Pr
             member = tarfile.TarInfo(f"greeting-1.0/{name}")
             member.size = len(text)
             sdist.addfile(member, io.BytesIO(text.encode()))
-    files = {"vendor/greeting-1.0.tar.gz": buffer.getvalue(), "requirements.txt": "./vendor/greeting-1.0.tar.gz"}
+    files: dict[str, str | bytes] = {
+        "vendor/greeting-1.0.tar.gz": buffer.getvalue(),
+        "requirements.txt": "./vendor/greeting-1.0.tar.gz",
+    }
     assert await run(process, await lock(process, files), "import greeting; print(greeting.VERSION)") == "1.0"
 
 
