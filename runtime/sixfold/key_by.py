@@ -19,6 +19,8 @@ from sixfold.functions import ALL, AnyFunction, Function, FunctionDefinitionErro
 from sixfold_events import Event, Tombstone, cloudevents
 from sixfold_events.event import get_key
 
+SUFFIX = ".key-by"
+
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class KeyByFunction(Function[Any, Any]):
@@ -53,7 +55,7 @@ def expand(functions: Iterable[AnyFunction]) -> tuple[AnyFunction, ...]:
 
 def _create_companion(target: AnyFunction) -> KeyByFunction:
     return KeyByFunction(
-        name=f"{target.name}.key-by",
+        name=target.name + SUFFIX,
         handler=_reject_call,
         target=target,
         workers=target.workers,

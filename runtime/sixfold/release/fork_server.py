@@ -82,8 +82,10 @@ def _find_unshareable(descriptors: Collection[int]) -> str:
         return "an open socket or file"
     # Python seeds only the global generator again after a fork. Copies of others would draw the same numbers.
     generator_types = {type(value) for value in gc.get_objects() if issubclass(type(value), random.Random)}
-    if generator_types - {random.SystemRandom} or "numpy.random" in sys.modules:
+    if generator_types - {random.SystemRandom}:
         return "a random number generator"
+    if "numpy.random" in sys.modules:
+        return "the random number generator of numpy.random"
     return ""
 
 

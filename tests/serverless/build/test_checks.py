@@ -58,7 +58,7 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
     checked = await checks.check(process, candidate, None, on_result)
     assert get_problems(checked) == {}
     assert [result.name for result in results] == [
-        *("dependencies", "code", "names", "resources", "schemas", "topics", "workflows")
+        *("dependencies", "code", "names", "resources", "schemas", "topics", "functions", "workflows")
     ]
     assert results[0].detail == "1 package from requirements.txt"
     declarations = {declaration.name: declaration for declaration in checked.version.declarations}
@@ -93,6 +93,11 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
         ({"app.py": build_app(prelude="import pytest")}, "code", r"No module named 'pytest' \(app.py:4\); released"),
         ({"app.py": ""}, "code", "app.py: contains no function"),
         ({"app.py": build_app(resource="os._exit(3)")}, "resources", "the process has ended with exit code 3"),
+        (
+            {"app.py": build_app(prelude="import sqlite3", resource="sqlite3.connect('absent/shop.db')")},
+            "resources",
+            "unable to open database file.*directory of released code is read-only",
+        ),
     ],
 )
 async def test_a_failure_says_why(process: Process, files: dict[str, str], name: str, message: str) -> None:

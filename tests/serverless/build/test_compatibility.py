@@ -28,9 +28,9 @@ from sixfold_events.type_registry import TypeRegistry
 
 APP = """\
 import asyncio, msgspec
-from sixfold import Context, Event, Run, function, workflow
+from sixfold import ALL, Context, Event, Run, Tumbling, function, workflow
 
-class Placed(Event, type="shop{token}.placed", key="id", {options}):
+class Placed(Event, type="shop{token}.placed", key="{key}", {options}):
     id: str
     {placed}
 
@@ -56,7 +56,12 @@ async def fulfil(order: Placed, run: Run) -> None:
     await run.step(STEP)
     await asyncio.sleep(3600)
 """
-DEFAULTS = {"options": "", "placed": "", "counted": "cents: int = 0", "row": "cents: int", "workflow": ""}
+DEFAULTS = {"options": "", "placed": "", "counted": "cents: int = 0", "row": "cents: int", "workflow": "", "key": "id"}
+MAIL = """\
+@function(on=Placed, name="{name}-TOKEN", {options})
+async def mail(order: Placed, ctx: Context) -> None:
+    {body}
+"""
 
 
 class Shop:
@@ -86,6 +91,18 @@ class Shop:
 
     async def check_schemas(self, live: Checks | None = None, other: Checks | None = None, **parts: str) -> str:
         return "\n".join((await self.load(live, other, **parts).check_schemas(self.process)).problems)
+
+    def load_mail(
+        self, options: str = "", live: Checks | None = None, *, name: str = "mail", body: str = "pass", key: str = "id"
+    ) -> Checks:
+        source = MAIL.format(name=name, options=options, body=body)
+        return self.load(live, workflow=source, placed="shop: str = 's'", key=key)
+
+    async def check_functions(self, checks: Checks) -> str:
+        """Returns the problems, or else the notes after `ok: `."""
+        process = Process(name="checks", data_dir=self.process.data_dir, registry=checks.registry, bus=self.bus)
+        report = await checks.check_functions(process)
+        return ("\n".join(report.problems) or f"ok: {report.detail}").replace(f"-{self.token}", "")
 
     async def handle(self, name: str, order_id: str) -> None:
         """Runs a function or a workflow of the last variant on the same bus, until it has handled one order."""
@@ -201,3 +218,56 @@ async def test_open_runs_must_replay_and_keep_their_workflow(shop: Shop) -> None
     assert f"the run 'o-1' of fulfil-{shop.token} would be stuck" in problem
     [problem] = (await shop.load(live).check_workflows(shop.process)).problems
     assert f"lacks the workflow fulfil-{shop.token}, which has 1 open run" in problem
+
+
+BY_ID, BY_SHOP, BY_ALL = (f"shared_tables='sent', key_by={{Placed: {field}}}" for field in ("'id'", "'shop'", "ALL"))
+PUT = "ctx.table('sent').put(order.id, 1)"
+
+
+@pytest.mark.parametrize("before", ["shared_tables='sent'", BY_SHOP], ids=["direct", "copied"])
+async def test_key_by_cannot_change_after_a_function_has_run(shop: Shop, before: str) -> None:
+    live = shop.load_mail(before)
+    others = [options for options in ("shared_tables='sent'", BY_ID, BY_SHOP, BY_ALL) if options != before]
+    assert await shop.check_functions(shop.load_mail(others[0], live)) == "ok: as before"
+    shop.load_mail(before, body=PUT)
+    await shop.handle("mail", "o-1")
+    for version in (live, None):  # without a live version, it has run with `sixfold run`
+        assert (await shop.check_functions(shop.load_mail(before, version))).startswith("ok")
+        for options in others:
+            assert "give the function a new name=" in await shop.check_functions(shop.load_mail(options, version))
+    result = await shop.check_functions(shop.load_mail(before, live, key="shop"))
+    assert ("as before" if before == BY_SHOP else "is now 'shop', but the state is stored by 'id'") in result
+    result = await shop.check_functions(shop.load_mail(before.replace("sent", "other"), live))
+    assert result == "ok: mail no longer has 'sent', whose rows stay unused"
+
+
+@embedded_only
+async def test_a_rename_is_rejected_and_other_changes_are_counted(shop: Shop) -> None:
+    live, topic = shop.load_mail(), f"shop{shop.token}.placed"
+    await shop.handle("mail", "o-1")
+    for order_id in ("o-2", "o-3"):
+        await Publisher(shop.bus, source="/test", clock=shop.process.clock).publish(shop.module.Placed(id=order_id))
+    result = await shop.check_functions(shop.load_mail("", live, name="send"))
+    assert f"send: it would repeat 1 event of {topic} that mail has handled" in result
+    assert 'keep name="mail"' in result
+    result = await shop.check_functions(shop.load_mail("start='latest'", live, name="send"))
+    assert result == "ok: removes mail, which leaves 2 events unhandled; adds send, with no events to handle"
+    result = await shop.check_functions(shop.load_mail("", shop.load(), name="send"))
+    assert result == "ok: adds send, with 3 events to handle"
+
+    source = MAIL.format(name="mail", options="", body="pass")
+    result = await shop.check_functions(shop.load(live, workflow=source, options="topic='moved'"))
+    assert f"mail: it now reads {topic} from moved, and would skip 2 events" in result
+    result = await shop.check_functions(shop.load(live, workflow=source.replace("Placed", "Counted")))
+    assert f"counted, with no events to handle; mail no longer reads {topic}, and leaves 2 events unhandled" in result
+
+
+@embedded_only
+async def test_open_windows_keep_their_definition(shop: Shop) -> None:
+    spec = "Tumbling(name='sums', size_s=1e9, initial=0, add=max)"
+    body = "await ctx.window(mail.windows[0]).add(order.id, ctx.record.timestamp_ms, 1)"
+    live = shop.load_mail(f"windows={spec}", body=body)
+    await shop.handle("mail", "o-1")
+    result = await shop.check_functions(shop.load_mail(f"windows={spec.replace('1e9', '60')}", live))
+    assert "'sums' is now Tumbling(size_s=60), but has rows of Tumbling(size_s=1000000000)" in result
+    assert "whose open windows will not close" in await shop.check_functions(shop.load_mail("", live))

@@ -69,6 +69,11 @@ async def test_a_module_reaches_every_topic_and_a_handler_of_lambda_none(system:
         )
 
 
+async def test_numerical_libraries_are_told_to_start_no_threads(system: System) -> None:
+    async with start_probe(system.process, await create_version(system.process)) as probe:
+        assert await probe.run("import os; result = os.environ.get('OMP_NUM_THREADS')") == "1"
+
+
 @pytest.mark.parametrize("name", ["data", "long" * 30])
 async def test_a_version_follows_the_owner_of_the_log_and_never_becomes_it(tmp_path: Path, name: str) -> None:
     process = create_process(tmp_path / name)

@@ -113,6 +113,8 @@ async def open_launch(
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
         environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
         if has_bus:
+            # Otherwise `import numpy` starts threads, and the fork server cannot import the module for its workers.
+            environment["OMP_NUM_THREADS"] = "1"
             environment |= await stack.enter_async_context(client_settings.serve_settings(process, settings_dir))
         environment |= await stack.enter_async_context(role.serve_credentials(process, version, settings_dir))
         command = installation.python

@@ -23,6 +23,9 @@ from sixfold.telemetry import logs
 from sixfold_events import EventDefinitionError
 
 _MISSING_PACKAGE = "; released code has only the packages in its requirements.txt or pyproject.toml"
+_READ_ONLY = "; the directory of released code is read-only, so write to /tmp, and keep lasting data in tables"
+_WRITE_ERRORS = ("Read-only file system", "unable to open database file", "attempt to write a readonly database")
+"""How the operating system and SQLite say that. Libraries wrap these errors in their own types."""
 
 
 class Reporter:
@@ -34,6 +37,7 @@ class Reporter:
 
     def write(self, report: Report) -> None:
         problems = [logs.hide_secrets(problem, os.environ) for problem in dict.fromkeys(report.problems)]
+        problems = [problem + _READ_ONLY * any(text in problem for text in _WRITE_ERRORS) for problem in problems]
         problems = [problem.encode(errors="backslashreplace").decode() for problem in problems]
         if len(problems) > PROBLEMS_MAX:
             problems[PROBLEMS_MAX:] = [f"and {len(problems) - PROBLEMS_MAX} more"]
@@ -73,6 +77,7 @@ async def _check_with_bus(checks: Checks, reporter: Reporter, timeout_s: float) 
             ("opening and closing the resources", checks.check_resources),
             ("comparing the schemas", checks.check_schemas),
             ("reading the topics", checks.check_topics),
+            ("reading the offsets", checks.check_functions),
             ("replaying the open runs", checks.check_workflows),
         ):
             with reporter.guard(activity, timeout_s):

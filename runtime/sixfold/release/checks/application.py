@@ -10,7 +10,7 @@ from sixfold.bus.base import TopicSpec
 from sixfold.cli import user_code
 from sixfold.functions import AnyFunction, DuplicateFunctionError
 from sixfold.process import Process
-from sixfold.release.checks import events, tables
+from sixfold.release.checks import continuity, events, tables
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Request
 from sixfold.resources import open_resources
@@ -41,6 +41,7 @@ class Checks:
             events=tuple(usage.event for usage in self._usages),
             tables=tables.describe(self._functions),
             workflows=tuple(self._owners),
+            functions=continuity.describe(self._consumers),
         )
 
     def check_code(self) -> Report:
@@ -91,6 +92,9 @@ class Checks:
             truncated = await topic_checks.find_truncated(bus, function, self.topology, existing)
             problems += [f"{problem.description}; {problem.fix}" for problem in truncated if not problem.is_warning]
         return Report(problems=tuple(problems), detail=_count(len(required), "topic"))
+
+    async def check_functions(self, process: Process) -> Report:
+        return await continuity.check(process, self._consumers, self._manifest, self._request.live)
 
     async def check_workflows(self, process: Process) -> Report:
         workflows = [owner.workflow for owner in self._owners.values()]

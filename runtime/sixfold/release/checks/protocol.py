@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-NAMES = ("code", "resources", "schemas", "topics", "workflows")
+NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
 """The checks, in their order."""
 PROBLEMS_MAX = 20
 """How many problems of one check are named."""
@@ -21,6 +21,27 @@ class EventSchema(msgspec.Struct, frozen=True, kw_only=True):
     is_written: bool
 
 
+class Input(msgspec.Struct, frozen=True, kw_only=True):
+    """An event type that a function consumes."""
+
+    type: str
+    """Empty for records that are not decoded."""
+    topic: str
+    """The topic of the original records, or a pattern."""
+    key: str = ""
+    """The field by which the function gets them, in quotes, or `ALL`."""
+    is_copied: bool = False
+    """Whether the type is in `key_by=`."""
+
+
+class Layout(msgspec.Struct, frozen=True, kw_only=True):
+    """What gives the offsets and rows of a function their meaning."""
+
+    inputs: tuple[Input, ...]
+    tables: dict[str, str]
+    """The kind of each table, such as `Tumbling(size_s=60)`."""
+
+
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The formats of a version's data. It is stored with the version, and later versions are compared with it."""
 
@@ -28,6 +49,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     tables: dict[str, Any] = {}
     """The Avro schema of each table whose type has one, by `FUNCTION/TABLE`."""
     workflows: tuple[str, ...] = ()
+    functions: dict[str, Layout] = {}
+    """By name. `NAME.key-by` is part of NAME."""
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
