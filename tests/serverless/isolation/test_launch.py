@@ -69,7 +69,7 @@ async def test_a_module_reaches_every_topic_and_a_handler_of_lambda_none(system:
         )
 
 
-async def test_numerical_libraries_are_told_to_start_no_threads(system: System) -> None:
+async def test_numerical_libraries_are_limited_to_one_thread(system: System) -> None:
     async with start_probe(system.process, await create_version(system.process)) as probe:
         assert await probe.run("import os; result = os.environ.get('OMP_NUM_THREADS')") == "1"
 
