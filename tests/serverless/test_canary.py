@@ -10,6 +10,7 @@ from tests.serverless import hosts
 from tests.support import buses, naming
 from tests.support.records import create_topic, publish_numbers, read_values
 
+from sixfold import pause
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
@@ -17,11 +18,12 @@ from sixfold.telemetry.metrics import STUCK_RUNS
 from sixfold.worker.dead_letters import create_placeholder, to_dead_letter
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
+from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.dead_letters import redrive
 from sixfold_functions.serverless.canary.planning import CanaryError, Traffic, plan_canary, rank_numbers
 from sixfold_functions.serverless.canary.reports import Reports
 from sixfold_functions.serverless.catalog import STORE, VERSIONS, format_key
-from sixfold_functions.serverless.model import Code, Configuration, Declaration, Version
+from sixfold_functions.serverless.model import CanaryTime, Code, Configuration, Declaration, Version
 
 
 @pytest.fixture
@@ -79,6 +81,29 @@ async def test_a_canary_gets_a_partition_with_traffic_and_stops_where_dead_lette
         )
     with pytest.raises(CanaryError, match="none of the new version's functions"):
         await plan_canary(process, stable, create_version(3, Declaration(name="other", topics=(topic,))), 1)
+    await pause.write(bus, strict.name, pause.Pause(since_ms=0))
+    with pytest.raises(CanaryError, match=f"paused {strict.name}; run `sixfold resume"):
+        await plan_canary(process, stable, candidate, 1)
+
+
+def test_only_the_time_counts_in_which_a_canary_is_watched_and_can_run() -> None:
+    period = trial.Trial(10, CanaryTime(tested_s=4))
+    for now_s in (1000, 1001, 5000):  # the machine was suspended
+        period.update("", now_s)
+    for now_s in range(5001, 5101):
+        period.update("it is paused", now_s)
+    assert period.time == CanaryTime(tested_s=5 + trial.STEP_S_MAX, lost_s=100, obstacle="it is paused")
+    for now_s in range(5101, 5104):
+        assert not period.is_over(has_caught_up=True)
+        period.update("", now_s)
+    assert (period.is_over(has_caught_up=True), period.is_over(has_caught_up=False)) == (True, False)
+    for now_s in range(5104, 5134):
+        period.update("", now_s)
+    assert (period.is_over(has_caught_up=False), period.failure) == (True, "")
+    for now_s in range(5134, 5334):
+        period.update("it is paused", now_s)
+    assert not period.is_over(has_caught_up=True)
+    assert period.failure == "the canary could not be tested for 300 s, because it is paused"
 
 
 def test_the_best_partition_serves_most_functions_and_has_typical_traffic() -> None:

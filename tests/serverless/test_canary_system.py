@@ -17,9 +17,11 @@ from tests.support import naming, waiting
 from tests.support.records import create_topic
 
 from sixfold import clock as clocks
+from sixfold import pause
 from sixfold.bus.base import Bus, NewRecord
+from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.watch import Verdict, watch
-from sixfold_functions.serverless.model import Canary, Comparison, Declaration
+from sixfold_functions.serverless.model import Canary, CanaryTime, Comparison, Declaration
 
 SOURCE = """
 import asyncio, os
@@ -72,10 +74,8 @@ async def run_canary(
         await host.move_alias(
             stable, Canary(number=candidate.number, weight=0.3, partitions=(0,), stops_at_dead_letter=(function,))
         )
-        ends_at_ms = started_at_ms + canary_s * 1000
-        return await watch(
-            host.process, "shop", started_at_ms=started_at_ms, ends_at_ms=ends_at_ms, on_progress=on_progress
-        )
+        period = trial.Trial(canary_s, CanaryTime())
+        return await watch(host.process, "shop", started_at_ms=started_at_ms, trial=period, on_progress=on_progress)
 
 
 async def has_handled(bus: Bus, function: str, count: int) -> bool:
@@ -106,6 +106,40 @@ async def test_a_worse_canary_fails(
 async def test_a_canary_without_events_passes_and_the_comparison_shows_it(host: Host, names: naming.Names) -> None:
     verdict = await run_canary(host, names, "os._exit(3)", first_used=1, canary_s=2)
     assert (verdict.reason, verdict.comparisons[0].canary.records) == ("", 0)
+
+
+@pytest.mark.slow
+@embedded_only
+async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried_the_waiting_events(
+    host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bus, clock, function = host.process.require_bus(), host.process.clock, names("count")
+    topic = await create_topic(bus, names("orders"), 2)
+    declarations = [Declaration(name=function, topics=(topic,))]
+    stable, candidate = [
+        await host.publish_version(SOURCE.format(topic=topic, function=function, statement=body), declarations)
+        for body in ("pass", "await asyncio.sleep(1); raise PermanentError('a bug')")
+    ]
+    await host.release(stable, Canary(number=candidate.number, weight=0.5, stops_at_dead_letter=(function,)))
+
+    async def judge(lost_s_max: float) -> str:
+        """Returns the verdict on a canary whose time is up."""
+        monkeypatch.setattr(trial, "LOST_S_MAX", lost_s_max)
+        period = trial.Trial(0, CanaryTime())
+        verdict = await watch(
+            host.process, "shop", started_at_ms=0, trial=period, on_progress=lambda _: asyncio.sleep(0)
+        )
+        return verdict.reason
+
+    await pause.write(bus, function, pause.Pause(since_ms=clocks.now_ms(clock)))
+    assert re.search("could not be tested.*is paused", await judge(1))
+    await host.stop(kill=True)
+    await pause.resume(bus, function)
+    await waiting.wait_until_equal(lambda: bus.list_members(function), [])
+    assert re.search("could not be tested.*no worker", await judge(1))
+    await bus.publish([NewRecord(topic, b"{}", partition=0)])
+    await host.start()
+    assert "a bug" in await judge(100)
 
 
 @pytest.mark.slow

@@ -92,6 +92,11 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     for topic in ("serverless.catalog", "serverless.releases", "iam.calls"):
         assert "-secret" not in sixfold.run_ok("tail", topic, "--json")
 
+    sixfold.run_ok("pause", "shop-count")
+    assert shop.call("rollback", "shop", "--to", "2", "--force")["paused"] == ["shop-count"]
+    shown = " ".join(sixfold.run_ok("versions", "shop").split())
+    assert ("1 paused (version 2)" in shown, "not run the paused shop-count" in shown) == (True, True), shown
+
     sixfold.run_ok("serverless", "delete", "shop", "--yes")
     assert "shop" not in sixfold.run_ok("versions")
     assert read_audit(sixfold, "shop")[-1] == ("DeleteFunction", "")

@@ -18,14 +18,16 @@ from sixfold_functions.serverless.model import (
     LIVE,
     Application,
     Code,
+    Comparison,
     Configuration,
     FunctionStatus,
+    Observation,
     Release,
     ReleaseState,
     Version,
     WorkerStatus,
 )
-from sixfold_functions.serverless.release import env_file, plan, readiness
+from sixfold_functions.serverless.release import env_file, plan, readiness, summary
 
 DRAFT = Version(
     id="v",
@@ -158,3 +160,14 @@ def test_an_invalid_release_in_a_pipeline_is_rejected_with_its_line(keys: str) -
     text = f"version: 1\nstages:\n- name: release\n  actions:\n  - {{name: release, category: Deploy, {keys}}}\n"
     with pytest.raises(definition.DocumentError, match=r"pipeline\.yaml.*5"):
         definition.parse(text.encode(), "shop", "main")
+
+
+def test_a_busy_function_does_not_hide_that_the_canary_of_another_had_no_events() -> None:
+    comparisons = tuple(
+        Comparison(function=name, stable=Observation(records=50), canary=Observation(records=records))
+        for name, records in (("count", 9), ("mail", 0))
+    )
+    release = Release(
+        id="r", application="shop", state=ReleaseState.RELEASED, started_at_ms=0, number=2, comparisons=comparisons
+    )
+    assert summary.summarize(release) == "version 2 of shop is live, but its canary had no events to test mail"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import datetime
 import functools
 import operator
@@ -28,13 +29,13 @@ from sixfold.publisher import Publisher
 from sixfold.state import timer_store
 from sixfold.testing import simulation
 from sixfold.topology import Topology
-from sixfold.worker import runner
+from sixfold.worker import runner, settings
 from sixfold.worker.load import Load
 from sixfold.worker.load_monitor import report_load
 from sixfold.workflows.functions import list_functions
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ScheduleFired
-from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, FUNCTIONS, STATUS, STORE, VERSIONS
+from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, VERSIONS
 from sixfold_functions.serverless.host import autoscaler, worker_group
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.service import run_host
@@ -46,6 +47,8 @@ from sixfold_functions.serverless.model import (
     Code,
     Configuration,
     Declaration,
+    Release,
+    ReleaseState,
     Version,
     WorkerStatus,
 )
@@ -160,6 +163,7 @@ class TaskWorker:
 
     async def _run(self) -> None:
         name = self.spec.declaration.name
+        await asyncio.sleep(self._system.imports_s.get(self.spec.version.number, 0))
         async with self._system.open_process(f"{name}.{self.slot}") as process, asyncio.TaskGroup() as tasks:
             process.topology = self._system.topology
             reports = tasks.create_task(report_load(process, name, self._receive))
@@ -167,6 +171,7 @@ class TaskWorker:
                 process,
                 [process.topology.functions[name]],
                 stopping=self._stopping,
+                settings=dataclasses.replace(settings.DEFAULT, placement=self.spec.placement),
                 ready=self._on_ready,
                 tunes_gc=False,
                 runs_key_by=False,
@@ -215,6 +220,8 @@ class System:
         self.workers: list[TaskWorker] = []
         self.races: dict[str, Callable[[], Awaitable[Any]]] = {}
         """By function: what happens between the last report of its worker and the stop."""
+        self.imports_s: dict[int, float] = {}
+        """By the number of a version: how long its workers take to start."""
         self._directory = directory
         classes = [cls for declared in self.topology.functions.values() for cls in (*declared.on, *declared.emits)]
         self._registry = TypeRegistry([*classes, *load_catalog(only=["serverless"]).events.values()])
@@ -260,8 +267,8 @@ class System:
             finally:
                 await self.stop_host()
 
-    async def move_alias(self, revision: int, canary: Canary | None = None) -> None:
-        alias = Alias(application="app", name=LIVE, number=1, revision=revision, canary=canary)
+    async def move_alias(self, revision: int, canary: Canary | None = None, *, number: int = 1) -> None:
+        alias = Alias(application="app", name=LIVE, number=number, revision=revision, canary=canary)
         await STORE.write(self.process, ALIASES.put(f"app/{LIVE}", alias))
 
     def start_host(self) -> None:
@@ -438,6 +445,31 @@ def test_both_versions_stay_awake_during_a_canary(simulate: Callable[..., None])
         assert {(len(status.workers), status.applied_revision) for status in statuses} == {(2, 2)}
         await system.move_alias(3)
         await wait_for_sleep(system, "finish")
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("state", [ReleaseState.CANARY, ReleaseState.SHIFTING])
+def test_the_old_version_serves_until_a_slow_one_is_ready_also_after_a_sleep_or_a_restart(
+    simulate: Callable[..., None], state: ReleaseState
+) -> None:
+    async def scenario(system: System) -> None:
+        await wait_for_sleep(system, "feed")
+        system.imports_s[2] = 10
+        release = Release(id="r", application="app", state=state, started_at_ms=0, number=2, previous_number=1)
+        await STORE.write(system.process, RELEASES.put(release.id, release))
+        if state is ReleaseState.CANARY:
+            await system.move_alias(2, Canary(number=2, weight=0.5, partitions=(0,)))
+        else:
+            await system.move_alias(2, number=2)
+        for name in ("after the sleep", "after the restart"):
+            await system.publish_item("feed.first", 0, name)
+            await asyncio.sleep(LATE_S)
+            assert system.finished_s[name], name
+            await system.stop_host(kill=True)
+            system.start_host()
+        await asyncio.sleep(10 + LATE_S)
+        assert (await STATUS.read(system.process))[FUNCTIONS]["feed"].applied_revision == 2
 
     simulate(scenario)
 

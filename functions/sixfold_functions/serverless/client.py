@@ -40,6 +40,7 @@ from sixfold_functions.serverless.model import (
     ReleaseState,
     Version,
 )
+from sixfold_functions.serverless.pauses import list_paused
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
 from sixfold_functions.serverless.release.summary import summarize
@@ -84,6 +85,8 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     """Without their encrypted variables."""
     releases: list[Release]
     functions: list[FunctionStatus]
+    paused: tuple[str, ...]
+    """The names of those `functions` that are paused."""
 
 
 def require_system(data_dir: Path) -> None:
@@ -288,6 +291,7 @@ async def list_applications(call: iam.ApiCall) -> list[Description]:
 async def _describe(process: Process, catalog: Catalog, application: Application) -> Description:
     statuses = (await STATUS.read(process, age_s_max=_POLL_INTERVAL_S))[FUNCTIONS]
     versions = changes.list_versions(catalog, application.name)
+    functions = [status for _, status in sorted(statuses.items()) if status.application == application.name]
     return Description(
         application=application,
         aliases=changes.list_aliases(catalog, application.name),
@@ -296,7 +300,8 @@ async def _describe(process: Process, catalog: Catalog, application: Application
             for version in reversed(versions)
         ],
         releases=changes.list_releases(catalog, application.name),
-        functions=[status for _, status in sorted(statuses.items()) if status.application == application.name],
+        functions=functions,
+        paused=await list_paused(process, [status.function for status in functions]),
     )
 
 

@@ -175,6 +175,16 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     canary: Observation
 
 
+class CanaryTime(msgspec.Struct, frozen=True, kw_only=True):
+    """How long a canary was watched since its workers were first ready."""
+
+    tested_s: float = 0.0
+    lost_s: float = 0.0
+    """The time in which it could not be tested."""
+    obstacle: str = ""
+    """Why it cannot be tested now."""
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a release or of a rollback."""
 
@@ -189,10 +199,14 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     previous_number: int | None = None
     checks: tuple[CheckResult, ...] = ()
     canary_ends_at_ms: int | None = None
+    """The expected end, from when the canary's workers are first ready. It moves after a time that does not count."""
+    canary_time: CanaryTime = CanaryTime()
     comparisons: tuple[Comparison, ...] = ()
     reason: str = ""
     """Why it was rejected or rolled back."""
     redriven: int = 0
+    paused: tuple[str, ...] = ()
+    """The functions that were paused when the version took over."""
     finished_at_ms: int | None = None
     decision: Literal["", "promote", "abort"] = ""
     """What a user has requested while it was open. The workflow carries it out."""

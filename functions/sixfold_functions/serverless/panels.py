@@ -196,7 +196,9 @@ async def _render_canary(view: View, catalog: Catalog, release: Release) -> list
         for number in view.limit(range(count), PARTITIONS_MAX, f"of {count:,} partitions")
     ]
     outlook = "Its workers are starting."
-    if release.canary_ends_at_ms is not None:
+    if release.canary_time.obstacle:
+        outlook = f"This time does not count, because {release.canary_time.obstacle}."
+    elif release.canary_ends_at_ms is not None:
         left_s = max(0, round(release.canary_ends_at_ms / 1000 - view.process.clock.now()))
         time_left = f"{left_s} s" if left_s < 120 else blocks.duration(left_s)
         outlook = f"It takes over in {time_left}, unless it does worse."

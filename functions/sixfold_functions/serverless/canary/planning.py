@@ -15,6 +15,7 @@ from sixfold.worker.dead_letters import parse_dead_letter
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.model import LIVE, Canary, Declaration, Version
+from sixfold_functions.serverless.pauses import list_paused
 
 TRAFFIC_MS = 10 * 60_000
 """Events of this period count as a partition's traffic."""
@@ -23,7 +24,7 @@ DEAD_LETTERS_MS = 24 * 3600_000
 
 
 class CanaryError(errors.UsageError):
-    """The two versions cannot run side by side."""
+    """The two versions cannot be compared side by side."""
 
 
 class Traffic(NamedTuple):
@@ -40,6 +41,11 @@ async def plan_canary(process: Process, stable: Version, candidate: Version, par
     """
     bus, now_ms = process.require_bus(), clocks.now_ms(process.clock)
     declarations = _list_common_functions(stable, candidate)
+    if paused := await list_paused(process, [item.name for item in declarations]):
+        raise CanaryError(
+            f"a canary cannot test the paused {', '.join(paused)}; run `sixfold resume {paused[0]}` first, or release "
+            "without a canary"
+        )
     counts = await bus.count_partitions(sorted({topic for item in declarations for topic in item.topics}))
     available = max(counts.values(), default=1)
     if not 1 <= partition_count <= max(1, available - 1):

@@ -72,4 +72,5 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
         halted=next((report.halted for report in reports if report.halted), ""),
         running=sum(report.running for report in alive),
         retrying=sum(report.retrying for report in alive),
+        has_begun=any(report.records or report.attempts or report.running for report in alive),
     )

@@ -53,6 +53,8 @@ class Sample:
     halted: str = ""
     running: int = 0
     retrying: int = 0
+    has_begun: bool = False
+    """Whether one of its current processes has tried an event."""
     delay_s: float = 0.0
     """The age of the oldest event that waits."""
     stalled_s: float = 0.0

@@ -1,4 +1,4 @@
-"""Watches a running canary: collects the evidence for `verdict.py` until it fails or its time is over."""
+"""Watches a running canary: collects the evidence for `verdict.py` until it fails or was tested enough."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from typing import NamedTuple
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
-from sixfold.bus.base import BusError, Record, Start
+from sixfold.bus.base import Bus, BusError, Record, Start, TopicPartition
 from sixfold.gateway.oldest_records import OldestRecordTimes
+from sixfold.pause import PauseReader
 from sixfold.process import Process
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless.canary.reports import Reports
+from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, list_workloads
-from sixfold_functions.serverless.model import Comparison, Declaration, FunctionStatus, Observation
+from sixfold_functions.serverless.model import Comparison, Declaration, FunctionStatus, Observation, WorkerStatus
 
 INTERVAL_S = 0.1
 DELAY_INTERVAL_S = 0.5
@@ -42,11 +44,12 @@ async def watch(
     application: str,
     *,
     started_at_ms: int,
-    ends_at_ms: int,
+    trial: Trial | None,
     on_progress: Callable[[tuple[Comparison, ...]], Awaitable[None]],
 ) -> Verdict:
-    """Compares the canary of the alias `live` with the old version, until it does worse or until `ends_at_ms`.
+    """Compares the canary of the alias `live` with the old version, until it does worse or `trial` has ended.
 
+    Without a `trial`, no time counts, so it returns only a failure.
     `on_progress` gets the comparisons several times a second. The evidence is on the bus, so a call after a crash
     continues where the last one ended. Raises BusError, and UsageError if the application has no canary.
     """
@@ -59,16 +62,23 @@ async def watch(
     partitions = await reader.list_partitions(bus, ProcessMetricsReported.__event__.topic)
     async with (
         bus.assign(partitions, start=Start("timestamp", started_at_ms - RECENT_MS)) as consumer,
-        _measuring_delays(process, pairs),
+        _measuring_groups(process, pairs),
     ):
         while True:
-            is_final = clocks.now_ms(clock) >= ends_at_ms
+            # Before the reports are read, so that they include the events that it has caught up with.
+            has_caught_up = trial is not None and not trial.left_s and await _check_caught_up(bus, pairs)
             async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
                 _add_reports(process, reports, records)
             statuses = (await STATUS.read(process))[FUNCTIONS]
+            if trial is not None:
+                obstacles = (pair.find_obstacle(reports, statuses.get(pair.function)) for pair in pairs)
+                trial.update(next(filter(None, obstacles), ""), clock.monotonic())
+            is_final = trial is not None and trial.is_over(has_caught_up=has_caught_up)
             verdict = _judge(pairs, reports, statuses, clock.monotonic(), is_final=is_final)
             if verdict.reason or is_final:
                 return verdict
+            if trial is not None and trial.failure:
+                return verdict._replace(reason=trial.failure)
             await on_progress(verdict.comparisons)
             await clock.sleep(INTERVAL_S)
 
@@ -82,8 +92,28 @@ class _Pair:
         self.judge = Judge()
         self.delays_s: Mapping[int, float] = {}
         """The age of the oldest waiting event, for each partition number that the function has."""
+        self.has_lag = False
+        """Whether events wait in the canary's partitions."""
+        self.group_obstacle = f"the consumer group of {self.function} cannot be read"
+        self.due_offsets: dict[TopicPartition, int] | None = None
+        """The ends of the canary's partitions when its time was up, for those that it has not finished yet."""
         self._progress: dict[bool, tuple[int, float]] = {}
         """By `is_canary`: the number of finished records, and since when it is the same."""
+
+    def find_obstacle(self, reports: Reports, status: FunctionStatus | None) -> str:
+        """Returns why the canary is not being tested now; empty if it is."""
+        if not any(worker.state == "running" for worker in _list_workers(self.canary, status)):
+            return f"its worker of {self.function} does not run"
+        if self.group_obstacle:
+            return self.group_obstacle
+        sample = reports.summarize(self.function, self.canary.version.id, self.canary.placement.priority)
+        return (
+            f"events wait for {self.function}, and it has tried none" if self.has_lag and not sample.has_begun else ""
+        )
+
+    def select_waiting(self, lags: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        """Returns the canary's partitions that have lag."""
+        return [tp for tp, lag in lags.items() if lag and self.canary.placement.accepts(tp.partition)]
 
     def collect(self, reports: Reports, status: FunctionStatus | None, now_s: float) -> Evidence:
         return Evidence(
@@ -95,11 +125,7 @@ class _Pair:
 
     def _sample(self, spec: WorkerSpec, reports: Reports, status: FunctionStatus | None, now_s: float) -> Sample:
         sample = reports.summarize(self.function, spec.version.id, spec.placement.priority)
-        workers = [
-            worker
-            for worker in (status.workers if status else ())
-            if (worker.revision, worker.is_canary) == (spec.revision, spec.is_canary)
-        ]
+        workers = _list_workers(spec, status)
         delays_s = [delay_s for number, delay_s in self.delays_s.items() if spec.placement.accepts(number)]
         delay_s = max(delays_s, default=0.0)
         records, since_s = self._progress.get(spec.is_canary, (None, now_s))
@@ -114,6 +140,23 @@ class _Pair:
             delay_s=delay_s,
             stalled_s=min(delay_s, now_s - since_s),
         )
+
+
+def _list_workers(spec: WorkerSpec, status: FunctionStatus | None) -> list[WorkerStatus]:
+    workers = status.workers if status else ()
+    return [worker for worker in workers if (worker.revision, worker.is_canary) == (spec.revision, spec.is_canary)]
+
+
+async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
+    """Returns whether the canaries have finished the events that waited at the first call."""
+    for pair in pairs:
+        if pair.due_offsets is None:
+            waiting = pair.select_waiting(await _read_lags(bus, pair.canary.declaration))
+            pair.due_offsets = {tp: (await bus.offsets(tp)).end for tp in waiting}
+        elif pair.due_offsets:
+            committed = await bus.committed(pair.function)
+            pair.due_offsets = {tp: end for tp, end in pair.due_offsets.items() if committed.get(tp, -1) < end}
+    return not any(pair.due_offsets for pair in pairs)
 
 
 def _judge(
@@ -152,14 +195,20 @@ def _add_reports(process: Process, reports: Reports, records: Sequence[Record]) 
 
 
 @contextlib.asynccontextmanager
-async def _measuring_delays(process: Process, pairs: Sequence[_Pair]) -> AsyncIterator[None]:
-    """Updates the delays in a task, so that a slow measurement does not hold back a rollback."""
+async def _measuring_groups(process: Process, pairs: Sequence[_Pair]) -> AsyncIterator[None]:
+    """Measures each consumer group in a task, so that a slow measurement does not hold back a rollback."""
 
     async def measure(pair: _Pair) -> None:
-        oldest = OldestRecordTimes(process.require_bus(), process.clock)
+        bus = process.require_bus()
+        oldest = OldestRecordTimes(bus, process.clock)
         while True:
-            with contextlib.suppress(BusError):
-                pair.delays_s = await _measure_delays(process, pair.stable.declaration, oldest)
+            try:
+                lags = await _read_lags(bus, pair.stable.declaration)
+                pair.has_lag = bool(pair.select_waiting(lags))
+                pair.group_obstacle = await _find_group_obstacle(process, pair.function) if lags else ""
+                pair.delays_s = await _measure_delays(process, pair.function, lags, oldest)
+            except BusError as error:
+                pair.group_obstacle = f"the consumer group of {pair.function} cannot be read: {error}"
             await process.clock.sleep(DELAY_INTERVAL_S)
 
     tasks = [asyncio.create_task(measure(pair), name=f"{pair.function} delays") for pair in pairs]
@@ -174,10 +223,21 @@ async def _measuring_delays(process: Process, pairs: Sequence[_Pair]) -> AsyncIt
             task.result()
 
 
-async def _measure_delays(process: Process, declaration: Declaration, oldest: OldestRecordTimes) -> dict[int, float]:
-    bus = process.require_bus()
-    lags = await bus.lag(declaration.name, list(await bus.count_partitions(declaration.topics)))
-    committed, now_ms = await bus.committed(declaration.name), clocks.now_ms(process.clock)
+async def _read_lags(bus: Bus, declaration: Declaration) -> dict[TopicPartition, int]:
+    return await bus.lag(declaration.name, list(await bus.count_partitions(declaration.topics)))
+
+
+async def _find_group_obstacle(process: Process, function: str) -> str:
+    if await (await process.resources.get(PauseReader)).is_paused(function):
+        return f"{function} is paused"
+    # The status of a host that was killed still says that its workers run.
+    return "" if await process.require_bus().list_members(function) else f"no worker of {function} runs"
+
+
+async def _measure_delays(
+    process: Process, function: str, lags: Mapping[TopicPartition, int], oldest: OldestRecordTimes
+) -> dict[int, float]:
+    committed, now_ms = await process.require_bus().committed(function), clocks.now_ms(process.clock)
     positions = {(partition, committed.get(partition, -1)) for partition, lag in lags.items() if lag}
     delays_s = {partition.partition: 0.0 for partition in lags}
     for (partition, _), timestamp_ms in (await oldest.get_timestamps(positions)).items():

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from sixfold.bus.base import Placement, TopicSpec
 from sixfold_functions.serverless.canary.partitions import select_partitions
-from sixfold_functions.serverless.catalog import APPLICATIONS, Catalog
-from sixfold_functions.serverless.model import LIVE, Alias, Declaration, Version
+from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
+from sixfold_functions.serverless.model import LIVE, Alias, Declaration, ReleaseState, Version
 
 _PARTITIONS = TopicSpec(name="").partitions
 """The partition count for the weight of a canary that names no partitions. Any count gives each partition one version."""
@@ -32,6 +32,8 @@ class Workload(NamedTuple):
     revision: int
     specs: tuple[WorkerSpec, ...]
     """That of the live version, and that of its canary if there is one."""
+    predecessor: WorkerSpec | None = None
+    """The version before, while a release waits for `specs`. It runs if no earlier workers cover all partitions."""
 
 
 def list_workloads(catalog: Catalog) -> dict[str, Workload]:
@@ -43,10 +45,28 @@ def list_workloads(catalog: Catalog) -> dict[str, Workload]:
         if alias is None or (version := catalog.get_version(application.name, alias.number)) is None:
             continue
         candidate = catalog.get_version(application.name, alias.canary.number) if alias.canary else None
+        predecessors = _map_predecessors(catalog, alias)
         for declaration in version.declarations:
-            specs = _list_specs(alias, version, declaration, candidate)
-            workloads.setdefault(declaration.name, Workload(declaration.name, application.name, alias.revision, specs))
+            name, specs = declaration.name, _list_specs(alias, version, declaration, candidate)
+            workloads.setdefault(name, Workload(name, application.name, alias.revision, specs, predecessors.get(name)))
     return workloads
+
+
+def _map_predecessors(catalog: Catalog, alias: Alias) -> dict[str, WorkerSpec]:
+    """Returns the specs of the version that an open release has just replaced, or given a canary, by function."""
+    for release in catalog[RELEASES].values():
+        if release.application != alias.application or release.previous_number is None:
+            continue
+        if alias.canary is None:
+            is_starting = release.state is ReleaseState.SHIFTING and release.number == alias.number
+        else:
+            is_starting = release.state is ReleaseState.CANARY and release.canary_ends_at_ms is None
+        if is_starting and (version := catalog.get_version(alias.application, release.previous_number)):
+            placement = Placement(alias.revision)  # the priority of the revision before
+            return {
+                item.name: WorkerSpec(version, item, alias.revision - 1, placement) for item in version.declarations
+            }
+    return {}
 
 
 def _list_specs(

@@ -89,7 +89,8 @@ class Host:
                 async with asyncio.timeout(_ROLE_CHECK_S):
                     await self._changed.wait()
             self._changed.clear()
-            self._pool.end_idle({spec.version.id for workload in self._workloads.values() for spec in workload.specs})
+            specs = [spec for workload in self._workloads.values() for spec in (*workload.specs, workload.predecessor)]
+            self._pool.end_idle({spec.version.id for spec in specs if spec is not None})
             try:
                 await self._write_status()
                 await self.reporter.report()

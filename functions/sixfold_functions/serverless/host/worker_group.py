@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import structlog
 
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, Placement
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS
@@ -131,10 +131,15 @@ class WorkerGroup:
             self._resize(spec, self._autoscaler.count_wanted(spec))
         is_ready = all(worker.is_running for spec in specs for worker in self._list_active(spec))
         outdated = [worker for worker in self.workers if worker.spec not in specs]
+        predecessor = (
+            None if is_ready or self._applied_revision == self.workload.revision else self.workload.predecessor
+        )
         for worker in outdated:
             # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
-            if is_ready or worker.has_ended or not worker.has_been_ready:
+            if worker.spec != predecessor and (is_ready or worker.has_ended or not worker.has_been_ready):
                 worker.retire()
+        if predecessor and not _covers_all([worker.spec.placement for worker in outdated if not worker.is_retired]):
+            self._resize(predecessor, 1)  # the function has slept, or the host has restarted
         if specs and is_ready and not outdated and not self._autoscaler.is_waking:
             self._applied_revision = self.workload.revision
 
@@ -151,3 +156,12 @@ class WorkerGroup:
             slot = next(number for number in itertools.count() if number not in used_slots)
             worker = Worker(self._process, self._pool, self._members, spec, slot, self._changed.set, self._on_load)
             self.workers.append(worker)
+
+
+def _covers_all(placements: Collection[Placement]) -> bool:
+    """Whether one of `placements` accepts each partition number."""
+    return any(
+        placement.partitions is None
+        and all(any(other.accepts(number) for other in placements) for number in placement.excluded)
+        for placement in placements
+    )

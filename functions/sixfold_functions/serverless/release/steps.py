@@ -19,6 +19,7 @@ from sixfold.publisher import Publisher
 from sixfold_events import Tombstone
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.serverless import changes
+from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.catalog import (
     ALIASES,
     APPLICATIONS,
@@ -39,6 +40,7 @@ from sixfold_functions.serverless.model import (
     ReleaseState,
     Version,
 )
+from sixfold_functions.serverless.pauses import list_paused
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release import readiness
 from sixfold_functions.serverless.release.plan import Plan
@@ -52,9 +54,12 @@ REASON_CHARS_MAX = 4000
 _UNTIL_DONE = Retry(attempts_max=sys.maxsize, backoff_max_s=5.0)
 """For the steps that change the catalog. They fail only while the bus does, and a release must not end halfway."""
 _WAIT_TIMEOUT_S = readiness.TIMEOUT_S + 60
-_WATCH_TIMEOUT_S = plans.CANARY_S_MAX + _WAIT_TIMEOUT_S
+_WATCH_TIMEOUT_S = 2 * plans.CANARY_S_MAX + _WAIT_TIMEOUT_S
+"""A canary may lose as much time as it is tested."""
 _POLL_INTERVAL_S = 0.1
 _PROGRESS_INTERVAL_S = 2.0
+_END_TOLERANCE_MS = 5000
+"""The expected end of a canary moves only by more than this, because each change is a line of output."""
 
 
 class ReleaseError(errors.SixfoldError):
@@ -188,35 +193,36 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
 
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
 async def watch_canary(argument: tuple[Rollout, int], ctx: StepContext) -> None:
-    """Returns when the canary has passed or is promoted. Raises ReleaseError if it does worse than the live version."""
+    """Returns when the canary has passed or is promoted. Raises ReleaseError if it does worse, or cannot be tested."""
     await _unless_aborted(ctx, _race(_watch_canary(*argument, ctx), _wait_for_promotion(ctx)))
 
 
 async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
-    ends_at_ms = _get_release(await STORE.read(ctx.process), ctx).canary_ends_at_ms
-    if ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
-        latest_end_ms = clocks.now_ms(ctx.process.clock) + round(_WATCH_TIMEOUT_S * 1000)
-        name = rollout.version.application
-        await _race(_compare(name, started_at_ms, latest_end_ms, ctx), _wait_for_workers(name, ctx))
-        ends_at_ms = clocks.now_ms(ctx.process.clock) + rollout.plan.canary_s * 1000
-        await _update(ctx, canary_ends_at_ms=ends_at_ms)
-    await _compare(rollout.version.application, started_at_ms, ends_at_ms, ctx)
+    name, release = rollout.version.application, _get_release(await STORE.read(ctx.process), ctx)
+    if release.canary_ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
+        await _race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
+    await _compare(name, started_at_ms, Trial(rollout.plan.canary_s, release.canary_time), ctx)
 
 
-async def _compare(application: str, started_at_ms: int, ends_at_ms: int, ctx: StepContext) -> None:
+async def _compare(application: str, started_at_ms: int, trial: Trial | None, ctx: StepContext) -> None:
     from sixfold_functions.serverless.canary.watch import watch
 
-    due_s = 0.0
+    due_s, ends_at_ms = 0.0, 0
 
     async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
-        nonlocal due_s
-        if ctx.process.clock.monotonic() >= due_s:
-            due_s = ctx.process.clock.monotonic() + _PROGRESS_INTERVAL_S
+        nonlocal due_s, ends_at_ms
+        if ctx.process.clock.monotonic() < due_s:
+            return
+        due_s = ctx.process.clock.monotonic() + _PROGRESS_INTERVAL_S
+        if trial is None:
             await _update(ctx, comparisons=comparisons)
+            return
+        expected_ms = clocks.now_ms(ctx.process.clock) + round(trial.left_s * 1000)
+        if abs(expected_ms - ends_at_ms) > _END_TOLERANCE_MS:
+            ends_at_ms = expected_ms
+        await _update(ctx, comparisons=comparisons, canary_time=trial.time, canary_ends_at_ms=ends_at_ms)
 
-    verdict = await watch(
-        ctx.process, application, started_at_ms=started_at_ms, ends_at_ms=ends_at_ms, on_progress=on_progress
-    )
+    verdict = await watch(ctx.process, application, started_at_ms=started_at_ms, trial=trial, on_progress=on_progress)
     await _update(ctx, comparisons=verdict.comparisons)
     if verdict.reason:
         raise ReleaseError(verdict.reason[:REASON_CHARS_MAX])
@@ -240,6 +246,8 @@ async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
 async def wait_for_new_workers(rollout: Rollout, ctx: StepContext) -> None:
     """Raises ReleaseError if the version's workers do not become ready, or crash immediately."""
     await _unless_aborted(ctx, _wait_for_workers(rollout.version.application, ctx, STABLE_S))
+    functions = [declaration.name for declaration in rollout.version.declarations]
+    await _update(ctx, paused=await list_paused(ctx.process, functions))
 
 
 @step(retry=_UNTIL_DONE)

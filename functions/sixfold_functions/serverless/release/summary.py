@@ -13,10 +13,14 @@ def summarize(release: Release) -> str:
     stays = "no version is live" if release.previous_number is None else f"version {release.previous_number} is live"
     ends_at = datetime.datetime.fromtimestamp((release.canary_ends_at_ms or 0) / 1000, datetime.UTC)
     canary_end = f" until {ends_at:%H:%M:%S} UTC" if release.canary_ends_at_ms else ""
+    if release.canary_time.obstacle:
+        canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
     redriven = f"; dead letters redriven: {release.redriven}" if release.redriven else ""
     remark = " again" if release.is_rollback else ""
-    if release.comparisons and not any(comparison.canary.records for comparison in release.comparisons):
-        remark = ", but its canary had no events to test it"
+    if untested := [comparison.function for comparison in release.comparisons if not comparison.canary.records]:
+        remark += f", but its canary had no events to test {', '.join(untested)}"
+    if release.paused:
+        remark += f"; it has not run the paused {', '.join(release.paused)} (see `sixfold resume`)"
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",

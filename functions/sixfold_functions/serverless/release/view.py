@@ -94,7 +94,10 @@ def format_applications(descriptions: Sequence[Description]) -> View:
         {
             "Application": lambda description: description.application.name,
             "Live": _format_live,
-            "Functions": lambda description: [status.function for status in description.functions],
+            "Functions": lambda description: [
+                status.function + " (paused)" * (status.function in description.paused)
+                for status in description.functions
+            ],
             "Workers": lambda description: sum(len(status.workers) for status in description.functions),
             "Last release": lambda description: description.releases[0].state if description.releases else None,
         },
@@ -128,7 +131,12 @@ def format_application(description: Description) -> list[View]:
     views: list[View] = [output.fit(versions, "By", "Code", "Variables")]
     if description.functions:
         functions = table(
-            description.functions, {"Function": "function", "Workers": _format_workers, "Problem": _format_problem}
+            description.functions,
+            {
+                "Function": "function",
+                "Workers": lambda status: _format_workers(status, is_paused=status.function in description.paused),
+                "Problem": _format_problem,
+            },
         )
         views.append(output.fit(functions))
     for release in description.releases[:RELEASES_SHOWN]:
@@ -149,8 +157,11 @@ def _list_aliases(description: Description, version: Version) -> list[str]:
     return names
 
 
-def _format_workers(status: FunctionStatus) -> list[str]:
-    counts = collections.Counter((worker.number, worker.state) for worker in status.workers)
+def _format_workers(status: FunctionStatus, *, is_paused: bool) -> list[str]:
+    counts = collections.Counter(
+        (worker.number, "paused" if is_paused and worker.state == "running" else worker.state)
+        for worker in status.workers
+    )
     parts = [f"{count} {state} (version {number})" for (number, state), count in sorted(counts.items())]
     return parts or ["sleeping" if status.sleep else "none"]
 

@@ -1,0 +1,48 @@
+"""Counts the time in which a canary is tested, and decides when that is enough. Free of I/O."""
+
+from __future__ import annotations
+
+from sixfold_functions.serverless.model import CanaryTime
+
+STEP_S_MAX = 2.0
+"""Of a longer time between two observations, only this much counts, because the system may have stood still."""
+CATCH_UP_S = 30.0
+"""How much longer a canary is tested while it has not finished the events that waited at the end of its time."""
+LOST_S_MAX = 300.0
+"""A canary fails if it could not be tested for this long in all, and for longer than its own duration."""
+_BRIEF_S = 2.0
+"""Users are not told of an obstacle that ends sooner."""
+
+
+class Trial:
+    """The time of a canary that must be tested for `duration_s`. It continues from `time`."""
+
+    def __init__(self, duration_s: float, time: CanaryTime) -> None:
+        self.time = time
+        self.failure = ""
+        """Why the canary cannot be tested, once it has waited too long."""
+        self._duration_s = duration_s
+        self._observed_s: float | None = None
+        self._obstacle = ""
+        self._obstructed_s = 0.0
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._duration_s - self.time.tested_s)
+
+    def update(self, obstacle: str, now_s: float) -> None:
+        """Takes what keeps the canary from being tested now; empty for nothing. `now_s` is monotonic."""
+        step_s = 0.0 if self._observed_s is None else min(now_s - self._observed_s, STEP_S_MAX)
+        self._observed_s, self._obstacle = now_s, obstacle
+        self._obstructed_s = self._obstructed_s + step_s if obstacle else 0.0
+        self.time = CanaryTime(
+            tested_s=self.time.tested_s + (0.0 if obstacle else step_s),
+            lost_s=self.time.lost_s + (step_s if obstacle else 0.0),
+            obstacle=obstacle if self._obstructed_s >= _BRIEF_S else "",
+        )
+        if obstacle and self.time.lost_s >= max(LOST_S_MAX, self._duration_s):
+            self.failure = f"the canary could not be tested for {self.time.lost_s:.0f} s, because {obstacle}"
+
+    def is_over(self, *, has_caught_up: bool) -> bool:
+        """Whether the canary was tested enough. `has_caught_up`: with the events that waited when `left_s` became 0."""
+        return not self._obstacle and self.time.tested_s >= self._duration_s + (0.0 if has_caught_up else CATCH_UP_S)
