@@ -49,7 +49,7 @@ def all_routes(gateway: RunningGateway) -> list[Route]:
 
 
 def example_path(route: Route) -> str:
-    return re.sub(r"\{[^}]+\}", "x", route.path)
+    return re.sub(r"\{[^}]+\}", lambda field: "1" if field[0].endswith(":int}") else "x", route.path)
 
 
 async def test_every_route_but_the_public_ones_requires_a_credential(gateway: RunningGateway) -> None:
@@ -105,7 +105,7 @@ async def test_an_agent_may_not_do_what_an_operator_may(gateway: RunningGateway)
 
 
 async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: RunningGateway) -> None:
-    """Its policies allow all that there is, and let it in to the routes of git, logs and uploads alone: a further one is a decision."""
+    """Its policies allow all that there is, and let it in to the routes of git, logs, releases and uploads alone: a further one is a decision."""
 
     def create_credentials() -> list[Credentials]:
         system: Any = gateway
@@ -138,9 +138,12 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: RunningGa
             "commits/{revision:path}/statuses",
         )
         review += ("protections", "pulls/{number}/checks", "pulls/{number}/diff")
+        releases = ("", "/releases", "/releases/{release}", "/rollback", "/promotion")
         assert allowed_paths - {f"{prefix}/{{repository}}/info/refs" for prefix in ("/git", "/v1/repos")} == {
             *(f"/git/{{repository}}/{last}" for last in (*transport, *review)),
             *(f"/v1/repos/{{repository}}/{last}" for last in transport),
+            *("/applications", *(f"/applications/{{name}}{last}" for last in releases)),
+            "/{year:int}-{month:int}-{day:int}/{path:path}",  # says that Lambda's operation is not supported
             *("/git-ssh", "/pipelines/{pipeline}/runs/{run}/log", "/{path:path}"),
         }
 

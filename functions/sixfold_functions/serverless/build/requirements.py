@@ -34,7 +34,7 @@ _EXPORTS = {
 _INCLUDE = re.compile(r"(-r|-c|--requirement|--constraint)[\s=]*(.+)")
 _EDITABLE = re.compile(r"^(-e|--editable)[\s=]*")
 _PROJECT_ITSELF = re.compile(r"\./?(?:\[(.*)\])?")
-_SIXFOLD_WHEEL = re.compile(r"(?:\S*/)?sixfold-[^/\s]+\.whl(\[.*\])?")
+_OWN_WHEEL = re.compile(r"(?:\S*/)?sixfold-[^/\s]+\.whl(\[.*\])?")
 _HASH = re.compile(r"\s+--hash[=\s]+(\S+)")
 _COMMENT = re.compile(r"(^|\s)#.*")
 _LOCAL_LINKS = re.compile(r"(-f|--find-links)[\s=]*([^:\s=][^:]*)")
@@ -180,7 +180,7 @@ class _Reader:
                 self._add(line, position, is_constraint=is_constraint)
 
     def _add(self, line: str, position: str, *, is_constraint: bool = False) -> None:
-        if wheel := _SIXFOLD_WHEEL.fullmatch(line):
+        if wheel := _OWN_WHEEL.fullmatch(line):
             line = SIXFOLD + (wheel[1] or "")
         line = line.replace("{root:uri}/", "./").replace("file:///${PROJECT_ROOT}/", "./")  # Hatch and PDM
         try:
