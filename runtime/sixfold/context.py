@@ -302,6 +302,11 @@ class BaseBatchContext(Sequence[C]):
         self._effects.failures.setdefault(index % len(self), error)
 
     @property
+    def failed_indexes(self) -> list[int]:
+        """The indexes of the records that were marked with `fail`."""
+        return sorted(self._effects.failures)
+
+    @property
     def records(self) -> list[Record]:
         """The records of the batch as they were read from the bus, not decoded."""
         return self._effects.records

@@ -59,6 +59,7 @@ def handler(event, context):
         "version": context.function_version,
         "arn": context.invoked_function_arn,
         "color": os.environ.get("COLOR"),
+        "regions": [os.environ["AWS_REGION"], os.environ["AWS_DEFAULT_REGION"]],
         "stream": context.log_stream_name,
     }
 """
@@ -145,13 +146,17 @@ class Cloud:
 async def open_cloud(directory: Path, functions: Sequence[AnyFunction] = ()) -> AsyncIterator[Cloud]:
     """`functions` are the gateway's own."""
     async with contextlib.AsyncExitStack() as stack:
-        api_only = dataclasses.replace(capability, handlers=None)
+        events = (*capability.events, "sixfold_events.types.system")
+        api_only = dataclasses.replace(capability, handlers=None, events=events)
         location = buses.BusLocation("embedded:", directory)
         system = await stack.enter_async_context(running_system(location, functions, (LAMBDA, api_only)))
         process = system.process
         system_file.write(directory, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         host = dataclasses.replace(process, stopping=asyncio.Event())
         await stack.enter_async_context(run_workers(host, [handlers.invoke], ()))
+        # Its own resources, so that it reports only its mappings.
+        host = dataclasses.replace(host)
+        stack.push_async_callback(host.resources.close)
         serving = asyncio.create_task(server.serve(host))
         try:
             await eventually(connection.get_socket_path(directory).exists, "the host listens")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import dataclasses
 import hashlib
 import json
 import os
@@ -17,6 +18,7 @@ from tests.serverless.lambda_cloud import PREFIX, Cloud, open_cloud, pack
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Record
 from sixfold_events.types.iam import IamCallRecorded
+from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import STORE, VERSIONS
 
 INVALID, MISSING, CONFLICT = "InvalidParameterValueException", "ResourceNotFoundException", "ResourceConflictException"
@@ -68,6 +70,10 @@ async def test_versions_are_immutable_and_published_only_after_a_change(cloud: C
         assert (
             await http.get(url.replace(hashlib.sha256(pack()).hexdigest(), hashlib.sha256(pack("two")).hexdigest()))
         ).status_code == 403
+        other_gateway = dataclasses.replace(cloud.system.process)
+        version = (await STORE.read(cloud.system.process)).get_version("orders", 1)
+        assert version is not None
+        assert (await http.get(await downloads.create_url(other_gateway, cloud.system.url, version))).content == pack()
         cloud.system.clock.ahead_s += 601
         assert (await http.get(url)).status_code == 403
         cloud.system.clock.ahead_s -= 601

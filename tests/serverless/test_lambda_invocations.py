@@ -5,29 +5,36 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tests.serverless import hosts
-from tests.serverless.lambda_cloud import Cloud, open_cloud, pack
+from tests.serverless.lambda_cloud import PREFIX, REGION, Cloud, open_cloud, pack
 from tests.support.waiting import eventually
 
+from sixfold.aws_lambda.api import ASYNC_BYTES_MAX
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.worker import dead_letters
+from sixfold.cli.functions import read_latest_reports
+from sixfold.gateway.function_status import summarize_reports
+from sixfold.worker import dead_letters, runner
+from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
 from sixfold_functions.serverless.isolation.launch import DATA
 from sixfold_functions.serverless.model import Declaration
 
 pytestmark = pytest.mark.slow
 ORDERS = {"FunctionName": "orders"}
-ARN = "arn:aws:lambda:local:000000000000:function:orders"
+ARN = f"{PREFIX}function:orders"
 INVALID, THROTTLED = "InvalidParameterValueException", "TooManyRequestsException"
 
 
 @pytest.fixture
-async def cloud(tmp_path: Path) -> AsyncIterator[Cloud]:
+async def cloud(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cloud]:
+    monkeypatch.setattr(runner, "INTERVAL_S", 0.2)
     async with open_cloud(tmp_path) as cloud:
         yield cloud
 
@@ -49,6 +56,7 @@ async def test_a_call_runs_the_version_of_its_qualifier_within_its_limits(cloud:
     first = await cloud.call("invoke", **ORDERS, Qualifier="live", LogType="Tail")
     result = first["Payload"]
     assert (result["label"], result["version"], result["arn"], result["color"]) == ("one", "1", f"{ARN}:live", "red")
+    assert result["regions"] == [REGION, REGION]
     assert "Version: 1\nlabel one\nEND" in base64.b64decode(first["LogResult"]).decode()
     assert (await cloud.invoke("orders:1"))["Payload"]["stream"] == result["stream"]
     assert (await cloud.invoke("orders:1", do="identify"))["Payload"].endswith(":assumed-role/runner/orders")
@@ -64,6 +72,10 @@ async def test_a_call_runs_the_version_of_its_qualifier_within_its_limits(cloud:
     assert (await cloud.invoke(do="hold"))["Payload"]["errorType"] == "Sandbox.Timedout"
     await cloud.call("update_function_configuration", **ORDERS, Handler="msgspec.handler")
     assert (await cloud.invoke())["Payload"]["errorMessage"] == "not that of Sixfold"
+    command = [sys.executable, "-m", "sixfold", "--data-dir", str(cloud.system.data_dir), "logs", "orders"]
+    log = await asyncio.to_thread(subprocess.check_output, command, text=True)
+    for text in ("Runtime.OutOfMemory", "Task timed out", "RuntimeError: not that", 'msgspec.py", line 1'):
+        assert text in log
 
 
 async def test_reserved_concurrency_holds_for_calls_events_and_mappings(cloud: Cloud) -> None:
@@ -93,10 +105,51 @@ async def test_reserved_concurrency_holds_for_calls_events_and_mappings(cloud: C
     await call("invoke", **ORDERS, InvocationType="Event")
     [letter] = await eventually(lambda: system.records("serverless.invoke.dlq"), "the event is a dead letter")
     assert "is 0" in dead_letters.parse_dead_letter(letter).error_message
+    await wait_for_result(cloud, mapping, "PROBLEM: orders cannot be called", "stalled")
     await route(cloud, 1.0)
     await call("delete_function_concurrency", **ORDERS)
     await eventually(lambda: "batch two [1]" in cloud.read_log(), "the batch that has waited goes to the new version")
     assert not await system.records(f"lambda.{mapping['UUID']}.dlq")
+    await wait_for_result(cloud, mapping, "OK", "ok")
+
+
+async def wait_for_result(cloud: Cloud, mapping: dict[str, Any], result: str, status: str) -> None:
+    async def is_shown() -> bool:
+        described = await cloud.call("get_event_source_mapping", UUID=mapping["UUID"])
+        reports = (await read_latest_reports(cloud.system.process)).get(mapping["UUID"], [])
+        return described["LastProcessingResult"].startswith(result) and summarize_reports(reports)[0] == status
+
+    await eventually(is_shown, f"the mapping is {status}, with the result {result}")
+
+
+async def test_a_mapping_that_keeps_failing_shows_it(cloud: Cloud) -> None:
+    await cloud.create(Handler="missing.handler")
+    await cloud.system.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    mapping = await cloud.call("create_event_source_mapping", **ORDERS, Topics=["orders"], StartingPosition="LATEST")
+    await wait_for_result(cloud, mapping, "No records processed", "ok")
+    await cloud.system.bus.publish([NewRecord("orders", b"{}")])
+    await wait_for_result(cloud, mapping, "PROBLEM: Function call failed", "stalled")
+    assert "Runtime.ImportModuleError" in cloud.read_log()
+    await cloud.call("update_function_configuration", **ORDERS, Handler="orders.handler")
+    await wait_for_result(cloud, mapping, "OK", "ok")
+
+
+async def test_throttled_events_delay_no_other_function_and_all_run_later(cloud: Cloud) -> None:
+    await cloud.create(Timeout=120)
+    await cloud.create("other")
+    await cloud.call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=1)
+    await cloud.call("invoke", **ORDERS, InvocationType="Event", Payload='{"do": "hold"}')
+    await eventually(lambda: "holding" in cloud.read_log(), "the only slot is taken")
+    largest = json.dumps({"text": "x" * (ASYNC_BYTES_MAX - 12)})
+    for payload in [largest, *["{}"] * handlers.invoke.concurrency]:
+        await cloud.call("invoke", **ORDERS, InvocationType="Event", Payload=payload)
+    await cloud.call("invoke", FunctionName="other", InvocationType="Event")
+    await eventually(lambda: cloud.read_log("other"), "the other function runs")
+    await cloud.call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=8)
+    await eventually(lambda: cloud.read_log().count("label one") == handlers.invoke.concurrency + 2, "all events run")
+    application = (await STORE.read(cloud.system.process))[APPLICATIONS]["orders"]
+    (cloud.system.data_dir / DATA / application.id / "open").touch()
+    assert not await cloud.system.records("serverless.invoke.dlq")
 
 
 MODULE = """

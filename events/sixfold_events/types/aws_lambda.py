@@ -22,6 +22,8 @@ class FunctionInvocationRequested(Event, topic="lambda.invocations", key="reques
     """The version or alias that the caller has named."""
     is_hosted: bool = False
     """Whether the host of released functions runs the function. Otherwise the process of all functions does."""
+    failed_attempts: int = 0
+    """For a throttled invocation that was published again: the attempts that it had used up before."""
 
 
 class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
@@ -35,7 +37,8 @@ class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid"):
     """`TRIM_HORIZON`, `LATEST` or `AT_TIMESTAMP`."""
     modified_at_ms: int
     starting_timestamp_ms: int = 0
-    """With `AT_TIMESTAMP`: the mapping starts at the first record with this or a later timestamp."""
+    """With `AT_TIMESTAMP`: the mapping starts at the first record with this or a later timestamp. With `LATEST`: the
+    time of its creation, which applies in the same way to a partition without a committed offset."""
     enabled: bool = True
     deleted: bool = False
     """Whether the mapping was deleted. The event is kept, so that all processes learn of it."""

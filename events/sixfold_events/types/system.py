@@ -76,6 +76,8 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Those of `failures` that were first attempts. So a record, a batch or a step counts once."""
     is_sleeping: bool = False
     """Whether this process only waits for its events, and then starts a worker."""
+    problem: str = ""
+    """Only for an event source mapping: why its last batch has failed, or why a batch waits."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,6 +22,7 @@ capability = Capability(
         Store("topic", "serverless.catalog", "one record for each application and alias, and their latest versions"),
         Store("topic", "serverless.status", "one record for each released function"),
     ),
+    state_files=("sixfold_functions.serverless.api.downloads:KEY",),
     garbage="sixfold_functions.serverless.build.retention:find_garbage",
     routes="sixfold_functions.serverless.routes:routes",
     commands=f"{_CLI}:app",

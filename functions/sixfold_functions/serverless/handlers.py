@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold import Context, PermanentError, Retry, function, service
-from sixfold.gateway.aws.errors import AwsError
+from sixfold import Context, Retry, function, service
 from sixfold.process import Process
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.serverless.release.workflow import release
@@ -32,9 +31,10 @@ async def host(process: Process) -> None:
     name="serverless.invoke",
     on=FunctionInvocationRequested,
     ordering="none",
-    concurrency=16,
+    emits=[FunctionInvocationRequested],
+    concurrency=64,  # the host's own limit
     retry=Retry(attempts_max=3, backoff_s=60.0, backoff_max_s=120.0),
-    timeout_s=6 * 3600.0,
+    timeout_s=7 * 3600.0,
 )
 async def invoke(invocation: FunctionInvocationRequested, ctx: Context) -> None:
     """Calls a function of the catalog that a client has invoked asynchronously.
@@ -43,12 +43,6 @@ async def invoke(invocation: FunctionInvocationRequested, ctx: Context) -> None:
     """
     if not invocation.is_hosted:
         return
-    from sixfold.aws_lambda.invoke import InvocationError, check_outcome
-    from sixfold_functions.serverless.invocation import connection
+    from sixfold_functions.serverless.invocation import asynchronous
 
-    try:
-        outcome = await connection.call_when_free(ctx.process, invocation)
-    except AwsError as error:
-        is_final = error.code in (connection.THROTTLED, "ResourceNotFoundException")
-        raise (PermanentError if is_final else InvocationError)(f"{invocation.function}: {error.message}") from error
-    check_outcome(invocation.function, outcome)
+    await asynchronous.call(invocation, ctx)

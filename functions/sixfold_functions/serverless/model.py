@@ -68,6 +68,8 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True):
     """Only for a handler of Lambda: the time limit of a call."""
     runtime: str = ""
     """Only for a handler of Lambda, for example `python3.11`."""
+    region: str = ""
+    """Only for a handler of Lambda: the region in which the function was created, and in which it runs."""
     description: str = ""
     """Only for a handler of Lambda: that of the function. A version can get another one when it is published."""
 

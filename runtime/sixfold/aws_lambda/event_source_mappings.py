@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import datetime
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import filters
-from sixfold.aws_lambda import handler
+from sixfold.aws_lambda import handler, processing_results
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.aws_lambda.request import (
@@ -34,7 +35,8 @@ from sixfold.aws_lambda.request import (
 )
 from sixfold.backoff import Backoff
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST, LATEST, BusError, Record, Start, TopicPartition
+from sixfold.bus.base import EARLIEST, Bus, BusError, Record, Start, TopicPartition
+from sixfold.context import BatchContext
 from sixfold.files.lock import FileLock
 from sixfold.functions import Batch, Retry
 from sixfold.gateway.aws.account import ACCOUNT, REGION
@@ -43,6 +45,7 @@ from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
 from sixfold.worker import runner
+from sixfold.worker.retry import AbandonedError
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold_events import DecodeError, Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
@@ -73,9 +76,8 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
     attempts = mapping.retry_attempts + 1
     if mapping.retry_attempts < 0:
         attempts = ATTEMPTS_WITH_DESTINATION if mapping.on_failure else UNLIMITED
-    position = {"TRIM_HORIZON": EARLIEST, "LATEST": LATEST}.get(
-        mapping.starting_position, Start("timestamp", mapping.starting_timestamp_ms)
-    )
+    is_earliest = mapping.starting_position == "TRIM_HORIZON"
+    position = EARLIEST if is_earliest else Start("timestamp", mapping.starting_timestamp_ms)
     window_s = handler.BATCH.window_s if mapping.batching_window_s < 0 else float(mapping.batching_window_s)
     return handler.with_event_source(
         target,
@@ -211,8 +213,30 @@ class _MappingWorker:
         self._function = function
         self._process = process
         self._stopping = stopping
-        self._run = runner.FunctionRunner(function, process, settings=settings)
+        self._retried_partitions: set[int] = set()
+        function = dataclasses.replace(function, handler=self._call)
+        # The handler runs in another process, so no record is at fault if this one dies.
+        self._run = runner.FunctionRunner(function, process, settings=settings, has_journal=False)
         self._task = asyncio.create_task(self._work(), name=f"mapping {mapping.uuid}")
+
+    async def _call(self, records: Sequence[Record], ctx: BatchContext) -> None:
+        try:
+            await self._function.handler(records, ctx)
+        except AbandonedError:
+            raise
+        except BaseException:  # a timeout cancels the call
+            self._report_result(records, ctx, range(len(records)))
+            raise
+        self._report_result(records, ctx, ctx.failed_indexes)
+
+    def _report_result(self, records: Sequence[Record], ctx: BatchContext, failed_indexes: Sequence[int]) -> None:
+        """A success in one partition does not hide that another one is being retried."""
+        self._retried_partitions -= {record.partition for record in records}
+        self._retried_partitions |= {records[i].partition for i in failed_indexes if not ctx[i].is_last_attempt}
+        has_failed = failed_indexes or self._retried_partitions
+        self._run.counters.problem = (
+            f"Function call failed; see the log of {self.mapping.function}" if has_failed else ""
+        )
 
     async def _work(self) -> None:
         reported = await self._process.resources.get(runner.RunningFunctions)
@@ -294,7 +318,7 @@ def create_mapping(
         topic=topic,
         consumer_group=group,
         starting_position=position,
-        starting_timestamp_ms=stamp_ms,
+        starting_timestamp_ms=now_ms if position == "LATEST" else stamp_ms,
         modified_at_ms=now_ms,
         bootstrap_servers=_parse_servers(body.get("SelfManagedEventSource"), servers),
     )
@@ -346,8 +370,6 @@ def _apply_settings(mapping: EventSourceMappingChanged, body: Mapping[str, Any])
     """Applies the changeable settings in a request to `mapping`, and returns the result. Raises AwsError."""
     changes = {field: read(body[name]) for name, (field, read) in _FIELDS.items() if name in body}
     new_mapping: EventSourceMappingChanged = replace(mapping, **changes)
-    if new_mapping.batch_size > 10 and new_mapping.batching_window_s == 0:
-        raise invalid_parameter_error("MaximumBatchingWindowInSeconds: expected 1 or more if BatchSize is more than 10")
     if new_mapping.on_failure == new_mapping.topic:
         raise invalid_parameter_error(
             "DestinationConfig: the destination is the source topic, so failed records would loop"
@@ -466,13 +488,41 @@ async def create_event_source_mapping(request: Request) -> Result:
     mapping = replace(mapping, qualifier=reference.qualifier, is_hosted=function.is_hosted, tags=tags)
     async with lock_mappings(process):
         await _check_no_conflict(request, mapping)
+        if mapping.starting_position == "LATEST":
+            await _commit_end_offsets(process.require_bus(), mapping)
         await commit_mapping(request, mapping)
     return _to_configuration(request, mapping, "Creating")
 
 
+async def _commit_end_offsets(bus: Bus, mapping: EventSourceMappingChanged) -> None:
+    """Fixes the position of a new mapping, so that it gets each later record. Offsets that its group has stay."""
+    group = mapping.consumer_group
+    committed = await bus.committed(group)
+    missing = [
+        partition for partition in await reader.list_partitions(bus, mapping.topic) if partition not in committed
+    ]
+    if missing and not await bus.list_members(group):
+        ranges = await bus.written_offsets(missing)
+        await bus.reset_offsets(group, {partition: offsets.end for partition, offsets in ranges.items()})
+
+
 async def get_event_source_mapping(request: Request) -> Result:
     """Implements GetEventSourceMapping."""
-    return _to_configuration(request, await authorize_mapping(request, request.parameters["UUID"]))
+    [configuration] = await _describe_with_results(
+        request, [await authorize_mapping(request, request.parameters["UUID"])]
+    )
+    return configuration
+
+
+async def _describe_with_results(request: Request, mappings: Sequence[EventSourceMappingChanged]) -> list[Result]:
+    results = await processing_results.read_results(request.process)
+    configurations: list[Result] = []
+    for mapping in mappings:
+        result = results.get(mapping.consumer_group, processing_results.NO_RECORDS)
+        if request.find_function(mapping.function) is None:
+            result = f"{processing_results.PROBLEM}Function not found"
+        configurations.append({**_to_configuration(request, mapping), "LastProcessingResult": result})
+    return configurations
 
 
 async def update_event_source_mapping(request: Request) -> Result:
@@ -515,7 +565,7 @@ async def list_event_source_mappings(request: Request) -> Result:
             if mapping.function == reference.name and reference.qualifier in ("", mapping.qualifier)
         }
     page, marker = select_page(request, mappings, PAGE_SIZE)
-    return {"EventSourceMappings": [_to_configuration(request, mapping) for mapping in page], "NextMarker": marker}
+    return {"EventSourceMappings": await _describe_with_results(request, page), "NextMarker": marker}
 
 
 async def authorize_mapping(request: Request, identifier: str) -> EventSourceMappingChanged:

@@ -55,6 +55,7 @@ class Configuration:
     timeout_s: float
     memory_mb: int
     version: str = VERSION
+    region: str = REGION
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,7 +109,6 @@ def _find_method_name(namespace: dict[str, Any], handler: Callable[[Any, Any], A
     return name if rest and resolved == handler else None
 
 
-ARN_PREFIX = f"arn:aws:lambda:{REGION}:{ACCOUNT}:"
 ARGUMENTS = ("-P", "-u", str(Path(__file__).with_name("bootstrap.py")))
 LOAD_ERRORS = ("Runtime.ImportModuleError", "Runtime.UserCodeSyntaxError", "Runtime.HandlerNotFound")
 IDLE_TIMEOUT_S = 300.0
@@ -117,9 +117,9 @@ REPLY_BYTES_MAX = 64 * 1024 * 1024
 """A process that announces a larger reply is killed. Smaller replies above Lambda's limit get Lambda's error."""
 
 
-def format_arn(name: str) -> str:
+def format_arn(name: str, region: str = REGION) -> str:
     """The ARN of a function."""
-    return f"{ARN_PREFIX}function:{name}"
+    return f"arn:aws:lambda:{region}:{ACCOUNT}:function:{name}"
 
 
 class HandlerError(errors.SixfoldError):
@@ -223,7 +223,7 @@ class ExecutionEnvironment:
         function = self._function
         call = {
             "request_id": request_id,
-            "arn": format_arn(f"{function.name}:{qualifier}" if qualifier else function.name),
+            "arn": format_arn(f"{function.name}:{qualifier}" if qualifier else function.name, function.region),
             "client_context": client_context,
             "timeout_s": function.timeout_s,
         }

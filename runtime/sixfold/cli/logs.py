@@ -84,8 +84,8 @@ def _select_logs(names: Sequence[str], directory: Path) -> dict[str, Path]:
 
 
 def _list_workers(function: str, process_names: Iterable[str]) -> list[str]:
-    """Returns the processes of a function that is released, or that `sixfold up --app` runs."""
-    pattern = re.compile(rf"released\.{re.escape(function)}\.\d+|functions\.{re.escape(function)}")
+    """Returns the processes of a function that is released or invoked, or that `sixfold up --app` runs."""
+    pattern = re.compile(rf"released\.{re.escape(function)}\.\d+|(functions|invoked)\.{re.escape(function)}")
     return list(filter(pattern.fullmatch, process_names))
 
 

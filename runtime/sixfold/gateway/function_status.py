@@ -3,7 +3,8 @@
 A function is unhealthy in three cases. `halted`: it cannot run until a person acts. `gone`: the process that ran it
 stopped responding, and no other one runs it. `stalled`: there are unhandled records, and nothing has moved for a
 minute. Waiting for a handler within its time limit, for a retry, a permit or a circuit breaker does not count as
-stalled. Neither does a slow commit or restore that advances.
+stalled. Neither does a slow commit or restore that advances. An event source mapping may retry or wait without a limit,
+so it is `stalled` as soon as a problem holds up its records.
 
 A time-ordered function is `waiting` while its time stands still. It counts as healthy: it works, the cause is upstream,
 and each backfill has such a phase. A function that an operator has `paused` is healthy too, even if no process runs it.
@@ -262,6 +263,9 @@ def summarize_reports(function_reports: Sequence[FunctionReport]) -> tuple[str, 
         if report.halted:
             return "halted", report.halted
     for report in function_reports:
+        if report.problem and (report.retrying or report.running):
+            return "stalled", report.problem
+    for report in function_reports:
         if report.waiting_for:
             return "waiting", f"for {report.waiting_for}"
     if function_reports and all(report.is_sleeping for report in function_reports):
@@ -298,7 +302,7 @@ def _compute_status(
         function_report.retrying or function_report.rate_limited or function_report.breaker in ("open", "half-open")
         for function_report in function_reports
     )
-    if status != "halted" and has_work and stall_s > allowed_s and not waits:
+    if status not in ("halted", "stalled") and has_work and stall_s > allowed_s and not waits:
         description = f"{backlog.lag if backlog else 0} unhandled records and no progress for {stall_s:.0f} s"
         status, reason = "stalled", description if function_reports else f"{description}; no process runs it"
     elif lost and not function_reports:

@@ -70,6 +70,7 @@ class Counters:
     is_transferring: bool = False
     rate_limited: int = 0
     is_sleeping: bool = False
+    problem: str = ""
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
 

@@ -445,10 +445,12 @@ class FunctionRunner:
         bus_clock: clocks.Clock | None = None,
         on_change: Callable[[], None] = lambda: None,
         restart_s: float = RESTART_DELAY_S,
+        has_journal: bool = True,
     ) -> None:
         """Creates the runner of `function`. `restart_s` is the first delay before a crashed worker is restarted.
 
-        `bus_clock` is the clock for the worker's waits for the bus, and for the watchdog.
+        `bus_clock` is the clock for the worker's waits for the bus, and for the watchdog. Without `has_journal`, a
+        call that the death of this process interrupts is not counted as an attempt.
         """
         self.function = function
         self.counters = Counters(
@@ -486,6 +488,7 @@ class FunctionRunner:
         self._bus_clock = bus_clock or clocks.SystemClock()
         self._on_change = on_change
         self._restart_s = restart_s
+        self._has_journal = has_journal
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs the function's workers until `stopping` is set.
@@ -493,7 +496,7 @@ class FunctionRunner:
         Also ends after a DeclarationError, for example if the handler emits an event type that it did not declare.
         """
         process, function = self._process, self.function
-        if process.replace is None:
+        if process.replace is None or not self._has_journal:
             await self._run(stopping)
             return
         directory = process.data_dir / journal.DIRECTORY

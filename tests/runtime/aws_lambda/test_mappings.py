@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 from sixfold.aws_lambda import event_source_mappings, members
 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.bus.base import EARLIEST, LATEST, Start
+from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
 from sixfold.gateway.aws import parser, service
 from sixfold.gateway.aws.errors import AwsError
@@ -56,7 +56,6 @@ def create_mapping(**fields: Any) -> Any:
         ({"StartingPositionTimestamp": 1}, "not allowed otherwise"),
         ({"StartingPosition": "AT_TIMESTAMP", "StartingPositionTimestamp": NOW_MS / 1000 + 1}, "between 1970 and now"),
         ({"BatchSize": 10_001}, "less than or equal to 10000"),
-        ({"BatchSize": 11, "MaximumBatchingWindowInSeconds": 0}, "1 or more"),
         ({"MaximumRecordAgeInSeconds": 59}, "-1 or 60 to 604800"),
         ({"FilterCriteria": {"Filters": [{"Pattern": "{"}]}}, "FilterCriteria"),
         ({"FilterCriteria": {"Filters": [{"Pattern": '{"data": {"a": [1]}}'}]}}, "not a field of a record"),
@@ -89,7 +88,10 @@ def test_a_mapping_has_the_defaults_and_settings_of_aws() -> None:
     assert default_function.retry.age_max_s is None
     assert default_function.dead_letter_topic == "lambda.u-1.dlq"
     assert build_function(create_mapping(DestinationConfig=FAILED), echo).retry.attempts_max == 10
-    assert build_function(create_mapping(StartingPosition="LATEST"), echo).start == LATEST
+    assert build_function(create_mapping(StartingPosition="LATEST"), echo).start == Start("timestamp", NOW_MS)
+    without_window = build_function(create_mapping(BatchSize=11, MaximumBatchingWindowInSeconds=0), echo)
+    assert without_window.batch is not None
+    assert without_window.batch.window_s == 0
     full = build_function(
         create_mapping(
             StartingPosition="AT_TIMESTAMP", StartingPositionTimestamp=1.5, BatchSize=7, MaximumBatchingWindowInSeconds=9,
@@ -219,6 +221,34 @@ async def test_a_mapping_runs_and_follows_its_changes(served: LambdaGateway) -> 
         await eventually(joined, "the mapping that is left runs after a restart")
     assert numbers()[:4] == [2, 3, -9, 4]
     assert set(numbers()[4:]) == {7}
+
+
+async def test_latest_is_the_end_at_the_creation_unless_the_group_has_an_offset(served: LambdaGateway) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=2)])
+
+    async def publish(*numbers: int) -> None:
+        await served.bus.publish(
+            [NewRecord("orders", order(n).value, partition=n % 2, timestamp_ms=1) for n in numbers]
+        )
+
+    await publish(0, 1, 2, 3)
+    await served.bus.reset_offsets("mine", {TopicPartition("orders", 1): 1})
+    source = BODY | {"StartingPosition": "LATEST", "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "mine"}}
+    await served.call(CREATE, FunctionName="worked", **source)
+    await publish(4, 5)
+    async with run_mappings(served):
+        await eventually(lambda: {4, 5} <= {call["n"] for call in read_messages()}, "the later records are handled")
+    assert sorted(call["n"] for call in read_messages()) == [3, 4, 5]
+
+
+async def test_a_mapping_keeps_no_journal_that_would_blame_records_for_a_crash(served: LambdaGateway) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    await served.bus.publish([order(1)])
+    await served.call(CREATE, FunctionName="worked", **BODY)
+    served.process.replace = lambda _reason: None  # as under a supervisor
+    async with run_mappings(served):
+        await eventually(read_messages, "it handles the record")
+        assert not list(served.process.data_dir.rglob("*.journal"))
 
 
 async def test_a_mapping_that_cannot_start_reports_the_reason_and_is_retried(

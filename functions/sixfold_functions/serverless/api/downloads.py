@@ -9,7 +9,10 @@ import secrets
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
+from sixfold import credentials
+from sixfold.files import private_files
 from sixfold.files.content_store import ObjectNotFoundError
+from sixfold.files.state_file import StateFile
 from sixfold.gateway import Route
 from sixfold.gateway.problems import Problem
 from sixfold.process import Process
@@ -17,7 +20,9 @@ from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.model import Version
 
 LIFETIME_S = 600
-"""As on Lambda. A restart of the gateway also ends a URL."""
+"""As on Lambda."""
+KEY = StateFile(f"{credentials.DIRECTORY}/serverless/downloads.key", bytes, on_damage="recreate")
+"""Signs the URLs of all gateways. With a new key, earlier URLs are rejected."""
 _PATH = "/lambda/code/{application_id}/{digest}/{expires_at_s}"
 
 
@@ -47,9 +52,11 @@ async def _download(process: Process, request: Request) -> Response:
     return StreamingResponse(process.objects.open(owner, fields["digest"]), 200, headers, "application/zip")
 
 
-def _generate_key(_process: Process) -> bytes:
-    return secrets.token_bytes(32)
+def _open_key(process: Process) -> bytes:
+    path = process.data_dir / KEY.pattern
+    private_files.make_directory(path.parent)
+    return KEY.create(path, secrets.token_bytes(32))
 
 
 async def _sign(process: Process, path: str) -> str:
-    return hmac.digest(await process.resources.get(_generate_key), path.encode(), "sha256").hex()
+    return hmac.digest(await process.resources.get(_open_key), path.encode(), "sha256").hex()

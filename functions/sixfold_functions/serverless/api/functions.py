@@ -69,7 +69,7 @@ async def create_function(request: LambdaRequest) -> Result:
         application_id=application.id,
         number=LATEST,
         code=Code(digest="", size_bytes=0, entry_point=""),
-        configuration=Configuration(memory_mb=MEMORY_MB_DEFAULT),
+        configuration=Configuration(memory_mb=MEMORY_MB_DEFAULT, region=request.call.region),
         created_at_ms=0,
     )
     draft = await _apply_configuration(request, draft)

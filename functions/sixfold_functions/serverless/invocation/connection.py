@@ -13,11 +13,9 @@ import msgspec
 
 from sixfold import platform
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.backoff import Backoff
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.worker.retry import AbandonedError
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 
 THROTTLED = "TooManyRequestsException"
@@ -67,19 +65,3 @@ async def call(process: Process, request: Request) -> Outcome:
         rejection.members.update(reply.members)
         raise rejection
     return reply
-
-
-async def call_when_free(process: Process, invocation: FunctionInvocationRequested) -> Outcome:
-    """Like `call`, but waits while the function is throttled or the host does not run.
-
-    As on Lambda, it does not wait for a reserved concurrency of 0. Raises AbandonedError if the process stops.
-    """
-    backoff = Backoff(0.02, 2.0)
-    while not process.stopping.is_set():
-        try:
-            return await call(process, Request(invocation))
-        except AwsError as error:
-            if error.code not in (THROTTLED, UNAVAILABLE) or error.message.endswith(DISABLED):
-                raise
-        await process.unless_stopped(process.clock.sleep(backoff.next_delay_s()))
-    raise AbandonedError("the process stops")

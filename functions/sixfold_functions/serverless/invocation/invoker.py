@@ -29,6 +29,7 @@ from sixfold.aws_lambda.execution_environment import (
 from sixfold.aws_lambda.invoke import Outcome
 from sixfold.aws_lambda.request import INVALID, Reference
 from sixfold.bus.base import BusError
+from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.release import invocation as declared
@@ -60,6 +61,7 @@ class _Sandbox:
         self._is_open = False
         self.launch: Launch
         self.environments: ExecutionEnvironments
+        self._log: logs.BoundedFile
 
     async def open(self) -> None:
         """Installs the version and sets `launch` and `environments`, unless that is done. Raises SixfoldError, OSError."""
@@ -80,9 +82,18 @@ class _Sandbox:
                 ),
                 on_output=lambda data: log.write(data.decode(errors="replace")),
             )
+            self._log = log
             self.environments = ExecutionEnvironments(process, interpreter)
             self._stack.push_async_callback(self.environments.close)
             self._is_open = True
+
+    def log_error(self, outcome: Outcome, request_id: str) -> None:
+        """Appends the error of a failed call to the function's log, with its traceback."""
+        stack = ""
+        with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):  # a module writes the body itself
+            stack = "".join(json.loads(outcome.body)["stackTrace"]).rstrip()
+        text = f"[ERROR] RequestId: {request_id} {outcome.reason}\n"
+        self._log.write(f"{text}Traceback (most recent call last):\n{stack}\n" if stack else text)
 
     async def close(self) -> None:
         await self._stack.aclose()
@@ -120,17 +131,12 @@ class Invoker:
         self._check_concurrency(application, routing.list_reservations(catalog))
         async with self._use_sandbox(version) as sandbox:
             if application.kind == "module":
-                return await self._call_declared(sandbox, version, invocation, is_dry_run)
-            module, _, attribute = version.code.entry_point.replace("/", ".").rpartition(".")
-            return await invoke.call_handler(
-                sandbox.environments,
-                _build_configuration(version, HandlerReference(module, attribute), version.configuration.timeout_s),
-                invocation.payload.encode(),
-                clock=self._process.clock,
-                request_id=invocation.request_id,
-                client_context=json.loads(invocation.client_context or "null"),
-                qualifier=invocation.qualifier,
-            )
+                outcome = await self._call_declared(sandbox, version, invocation, is_dry_run)
+            else:
+                outcome = await self._call_handler(sandbox, version, invocation)
+            if outcome.error:
+                sandbox.log_error(outcome, invocation.request_id)
+            return outcome._replace(reason=sandbox.launch.hide_variables(outcome.reason))  # dead letters have it
 
     async def sweep(self) -> None:
         """Closes the sandboxes of idle and of deleted versions. Runs until it is cancelled, and then closes all."""
@@ -180,6 +186,20 @@ class Invoker:
             sandbox.used_at_s = self._process.clock.monotonic()
             self._call_counts -= one_call
 
+    async def _call_handler(
+        self, sandbox: _Sandbox, version: Version, invocation: FunctionInvocationRequested
+    ) -> Outcome:
+        module, _, attribute = version.code.entry_point.replace("/", ".").rpartition(".")
+        return await invoke.call_handler(
+            sandbox.environments,
+            _build_configuration(version, HandlerReference(module, attribute), version.configuration.timeout_s),
+            invocation.payload.encode(),
+            clock=self._process.clock,
+            request_id=invocation.request_id,
+            client_context=json.loads(invocation.client_context or "null"),
+            qualifier=invocation.qualifier,
+        )
+
     async def _call_declared(
         self, sandbox: _Sandbox, version: Version, invocation: FunctionInvocationRequested, is_dry_run: bool
     ) -> Outcome:
@@ -213,8 +233,8 @@ class Invoker:
 
 
 def _build_configuration(version: Version, handler: HandlerReference, timeout_s: int) -> Configuration:
-    number = routing.format_number(version.number)
-    return Configuration(version.application, handler, timeout_s, version.configuration.memory_mb, number)
+    number, region = routing.format_number(version.number), version.configuration.region or account.REGION
+    return Configuration(version.application, handler, timeout_s, version.configuration.memory_mb, number, region)
 
 
 @contextlib.contextmanager

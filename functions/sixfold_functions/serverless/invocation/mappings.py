@@ -19,8 +19,9 @@ from sixfold.bus.base import Record
 from sixfold.context import BatchContext
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.worker.retry import AbandonedError
+from sixfold.worker.runner import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested
-from sixfold_functions.serverless.invocation.connection import THROTTLED
+from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED
 from sixfold_functions.serverless.invocation.invoker import Invoker
 
 WAIT_S_MAX = 365 * 86400.0
@@ -53,15 +54,19 @@ def build_target(
 async def _call_when_possible(
     invoker: Invoker, invocation: FunctionInvocationRequested, ctx: BatchContext, stopping: asyncio.Event
 ) -> invoke.Outcome:
-    logged_code = THROTTLED
+    run = (await ctx.process.resources.get(RunningFunctions)).find(ctx.function.name)
+    assert run is not None, "a mapping's worker is registered before it starts"
+    logged_code = ""
     while not stopping.is_set():
         try:
             return await invoker.call(invocation)
         except AwsError as error:
-            if error.code not in (logged_code, THROTTLED):
+            is_throttled = error.code == THROTTLED and not error.message.endswith(DISABLED)
+            if not is_throttled:
+                run.counters.problem = f"{invocation.function} cannot be called: {error.message}"
+            if not is_throttled and error.code != logged_code:
                 logged_code = error.code
                 ctx.log.error("a batch waits for its function", action="lambda.mapping.waiting", reason=error.message)
-            is_throttled = error.code == THROTTLED
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for((invoker.call_ended if is_throttled else stopping).wait(), POLL_INTERVAL_S)
     raise AbandonedError("the mapping stops")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import random
 import sys
@@ -17,6 +18,7 @@ from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
 from sixfold.files import private_files
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
+from sixfold.worker.runner import Reporter, RunningFunctions
 from sixfold.worker.settings import DEFAULT
 from sixfold_functions.serverless.invocation import connection, mappings
 from sixfold_functions.serverless.invocation.invoker import Invoker
@@ -26,13 +28,19 @@ async def serve(process: Process) -> None:
     """Serves calls until the process is asked to stop. Running calls then get the time that a worker's calls get."""
     invoker = Invoker(process, random.SystemRandom())
     runner = EventSourceMappingRunner(process, {}, build_hosted=functools.partial(mappings.build_target, invoker))
+    workers = await process.resources.get(RunningFunctions)
+    reporting_process = dataclasses.replace(process, name=f"{process.name}.mappings")
+    reporter = Reporter(reporting_process, workers.counters, refresh=workers.refresh)
     async with asyncio.TaskGroup() as tasks:
+        reporting = tasks.create_task(reporter.run(), name="report event source mappings")
         sweeping = tasks.create_task(invoker.sweep(), name="close idle sandboxes")
         running = tasks.create_task(runner.run(process.stopping), name="run event source mappings")
         async with _listen(process, invoker):
             await process.stopping.wait()
         await running
         sweeping.cancel()
+        reporting.cancel()
+    await reporter.finish()
 
 
 @contextlib.asynccontextmanager

@@ -109,8 +109,8 @@ async def serve_credentials(process: Process, version: Version, directory: Path)
 
     Without a role, the variables keep clients from looking for other credentials. Raises RoleError, BusError or OSError.
     """
-    variables = {"AWS_REGION": account.REGION, "AWS_DEFAULT_REGION": account.REGION}
-    variables |= {"AWS_EC2_METADATA_DISABLED": "true", iam.CREDENTIALS_VARIABLE: os.devnull}
+    region = dict.fromkeys(("AWS_REGION", "AWS_DEFAULT_REGION"), version.configuration.region or account.REGION)
+    variables = {**region, "AWS_EC2_METADATA_DISABLED": "true", iam.CREDENTIALS_VARIABLE: os.devnull}
     if not version.configuration.role_arn:
         yield variables
         return
@@ -131,4 +131,4 @@ async def serve_credentials(process: Process, version: Version, directory: Path)
     async with iam.serve_credentials(
         process, aws_dir, visible_as=aws_dir, gateway_url=gateway_url, issue=issue, on_error=on_error
     ) as role_variables:
-        yield variables | role_variables
+        yield variables | role_variables | region
