@@ -24,7 +24,7 @@ from sixfold_functions.serverless.canary.watch import Verdict, watch
 from sixfold_functions.serverless.model import Canary, CanaryTime, Comparison, Declaration
 
 SOURCE = """
-import asyncio, os
+import asyncio, datetime, os
 from sixfold import Context, Event, PermanentError, function
 
 class Placed(Event, topic="{topic}", format="json"):
@@ -140,6 +140,45 @@ async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried
     await bus.publish([NewRecord(topic, b"{}", partition=0)])
     await host.start()
     assert "a bug" in await judge(100)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@embedded_only
+async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary(
+    host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bus, function = host.process.require_bus(), names("count")
+    topic = await create_topic(bus, names("orders"), 2)
+    await bus.publish([NewRecord(topic, b"{}", partition=0)])
+    start = f"start=datetime.datetime.fromtimestamp({host.process.clock.now() + 0.002}, datetime.UTC)"
+    source = SOURCE.format(topic=topic, function=function, statement="pass").replace("on=Placed", f"on=Placed, {start}")
+    declarations = [Declaration(name=function, topics=(topic,))]
+    stable, candidate = [await host.publish_version(source, declarations) for _ in range(2)]
+    await host.release(stable, Canary(number=candidate.number, weight=0.5))
+    monkeypatch.setattr(trial, "LOST_S_MAX", 20)
+    period = trial.Trial(2, CanaryTime())
+    verdict = await watch(host.process, "shop", started_at_ms=0, trial=period, on_progress=lambda _: asyncio.sleep(0))
+    assert verdict.reason == ""
+
+
+@pytest.mark.slow
+@pytest.mark.long
+async def test_a_rollback_does_not_wait_for_a_hanging_canary(host: Host, names: naming.Names) -> None:
+    bus, function = host.process.require_bus(), names("count")
+    topic = await create_topic(bus, names("orders"), 2)
+    declarations = [Declaration(name=function, topics=(topic,))]
+    hanging = "print('it hangs')\n    try: await asyncio.sleep(1000)\n    finally: print('it has timed out')"
+    stable, candidate = [
+        await host.publish_version(SOURCE.format(topic=topic, function=function, statement=body), declarations)
+        for body in ("pass", hanging)
+    ]
+    await host.release(stable, Canary(number=candidate.number, weight=0.5))
+    await bus.publish([NewRecord(topic, b"{}", partition=0)])
+    await waiting.eventually(lambda: "it hangs" in host.read_logs(), "the canary has the event")
+    await host.release(stable)
+    await waiting.eventually(lambda: has_handled(bus, function, 1), "the old version has handled it")
+    assert "it has timed out" not in host.read_logs()
 
 
 @pytest.mark.slow

@@ -195,6 +195,8 @@ class TaskWorker:
         self.is_retired = True
         self._stopping.set()
 
+    abandon = retire
+
     async def close(self) -> None:
         await self.task
 

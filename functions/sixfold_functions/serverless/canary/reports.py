@@ -72,5 +72,6 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
         halted=next((report.halted for report in reports if report.halted), ""),
         running=sum(report.running for report in alive),
         retrying=sum(report.retrying for report in alive),
+        skips_history=any(report.start != "earliest" for report in reports),
         has_begun=any(report.records or report.attempts or report.running for report in alive),
     )

@@ -53,6 +53,8 @@ class Sample:
     halted: str = ""
     running: int = 0
     retrying: int = 0
+    skips_history: bool = False
+    """Whether it starts later than at the first record of a partition without a committed offset."""
     has_begun: bool = False
     """Whether one of its current processes has tried an event."""
     delay_s: float = 0.0

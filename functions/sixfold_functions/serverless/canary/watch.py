@@ -92,8 +92,9 @@ class _Pair:
         self.judge = Judge()
         self.delays_s: Mapping[int, float] = {}
         """The age of the oldest waiting event, for each partition number that the function has."""
-        self.has_lag = False
-        """Whether events wait in the canary's partitions."""
+        self.waiting: Sequence[TopicPartition] = ()
+        """The canary's partitions in which events wait."""
+        self._skips_history = False
         self.group_obstacle = f"the consumer group of {self.function} cannot be read"
         self.due_offsets: dict[TopicPartition, int] | None = None
         """The ends of the canary's partitions when its time was up, for those that it has not finished yet."""
@@ -107,12 +108,15 @@ class _Pair:
         if self.group_obstacle:
             return self.group_obstacle
         sample = reports.summarize(self.function, self.canary.version.id, self.canary.placement.priority)
+        self._skips_history = sample.skips_history
         return (
-            f"events wait for {self.function}, and it has tried none" if self.has_lag and not sample.has_begun else ""
+            f"events wait for {self.function}, and it has tried none" if self.waiting and not sample.has_begun else ""
         )
 
-    def select_waiting(self, lags: Mapping[TopicPartition, int]) -> list[TopicPartition]:
-        """Returns the canary's partitions that have lag."""
+    async def list_waiting(self, bus: Bus, lags: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+        """Returns the canary's partitions in which events wait."""
+        if self._skips_history:  # without a committed offset, the lag counts records that it never reads
+            lags = {tp: lags.get(tp, 0) for tp in await bus.committed(self.function)}
         return [tp for tp, lag in lags.items() if lag and self.canary.placement.accepts(tp.partition)]
 
     def collect(self, reports: Reports, status: FunctionStatus | None, now_s: float) -> Evidence:
@@ -151,7 +155,7 @@ async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
     """Returns whether the canaries have finished the events that waited at the first call."""
     for pair in pairs:
         if pair.due_offsets is None:
-            waiting = pair.select_waiting(await _read_lags(bus, pair.canary.declaration))
+            waiting = await pair.list_waiting(bus, await _read_lags(bus, pair.canary.declaration))
             pair.due_offsets = {tp: (await bus.offsets(tp)).end for tp in waiting}
         elif pair.due_offsets:
             committed = await bus.committed(pair.function)
@@ -204,7 +208,7 @@ async def _measuring_groups(process: Process, pairs: Sequence[_Pair]) -> AsyncIt
         while True:
             try:
                 lags = await _read_lags(bus, pair.stable.declaration)
-                pair.has_lag = bool(pair.select_waiting(lags))
+                pair.waiting = await pair.list_waiting(bus, lags)
                 pair.group_obstacle = await _find_group_obstacle(process, pair.function) if lags else ""
                 pair.delays_s = await _measure_delays(process, pair.function, lags, oldest)
             except BusError as error:

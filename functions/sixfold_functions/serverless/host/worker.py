@@ -31,6 +31,8 @@ PREFIX = "released"
 """Worker processes and their logs are named `released.FUNCTION.SLOT`."""
 CRASH_LOOP = 3
 """After this many failures in a row, a worker is a problem of its function."""
+ABANDON_S = 2.0
+"""How long the worker of a canary that was rolled back may finish its work."""
 _ENTRY = "sixfold.release.worker:main"
 _REASON_CHARS_MAX = 1000
 _STATES: dict[ChildState, Literal["starting", "running", "stopping", "waiting", "halted"]] = {
@@ -90,6 +92,7 @@ class Worker:
         self._members = members
         self._on_change = on_change
         self._retired = asyncio.Event()
+        self._kill_timer: asyncio.TimerHandle | None = None
         self._crashes = 0
         self._error = ""
         self._last_line = ""
@@ -125,8 +128,16 @@ class Worker:
             self._child.apply(ChildEvent.STOP)
             self._on_change()
 
+    def abandon(self) -> None:
+        """As `retire`, but kills the worker after `ABANDON_S`. Its successor repeats what it has not committed."""
+        self.retire()
+        if self._kill_timer is None:
+            self._kill_timer = asyncio.get_running_loop().call_later(ABANDON_S, self._child.kill)
+
     async def close(self) -> None:
         """Waits for the worker's tasks. Call it when the worker has ended."""
+        if self._kill_timer is not None:
+            self._kill_timer.cancel()
         await self._child.close()
 
     def get_status(self) -> WorkerStatus:

@@ -135,8 +135,10 @@ class WorkerGroup:
             None if is_ready or self._applied_revision == self.workload.revision else self.workload.predecessor
         )
         for worker in outdated:
+            if worker.spec.is_canary and specs and all(spec.version.id != worker.spec.version.id for spec in specs):
+                worker.abandon()  # it was rolled back, and its successor cannot join while one of its handlers hangs
             # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
-            if worker.spec != predecessor and (is_ready or worker.has_ended or not worker.has_been_ready):
+            elif worker.spec != predecessor and (is_ready or worker.has_ended or not worker.has_been_ready):
                 worker.retire()
         if predecessor and not _covers_all([worker.spec.placement for worker in outdated if not worker.is_retired]):
             self._resize(predecessor, 1)  # the function has slept, or the host has restarted
