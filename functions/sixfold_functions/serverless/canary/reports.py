@@ -73,5 +73,5 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
         running=sum(report.running for report in alive),
         retrying=sum(report.retrying for report in alive),
         skips_history=any(report.start != "earliest" for report in reports),
-        has_begun=any(report.records or report.attempts or report.running for report in alive),
+        has_tried=any(report.records or report.attempts or report.running for report in alive),
     )

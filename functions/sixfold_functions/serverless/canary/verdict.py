@@ -55,7 +55,7 @@ class Sample:
     retrying: int = 0
     skips_history: bool = False
     """Whether it starts later than at the first record of a partition without a committed offset."""
-    has_begun: bool = False
+    has_tried: bool = False
     """Whether one of its current processes has tried an event."""
     delay_s: float = 0.0
     """The age of the oldest event that waits."""

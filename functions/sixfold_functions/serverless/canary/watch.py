@@ -110,7 +110,7 @@ class _Pair:
         sample = reports.summarize(self.function, self.canary.version.id, self.canary.placement.priority)
         self._skips_history = sample.skips_history
         return (
-            f"events wait for {self.function}, and it has tried none" if self.waiting and not sample.has_begun else ""
+            f"events wait for {self.function}, and it has tried none" if self.waiting and not sample.has_tried else ""
         )
 
     async def list_waiting(self, bus: Bus, lags: Mapping[TopicPartition, int]) -> list[TopicPartition]:
