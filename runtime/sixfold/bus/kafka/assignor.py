@@ -65,7 +65,8 @@ class Assignor:
     def check_assignment(self, encoded: bytes) -> bool:
         """Returns whether an assignment was computed for this member's subscription. If not, join again.
 
-        A static member gets the assignment of its predecessor without a rebalance, whatever it has asked for.
+        A static member gets the assignment of its predecessor without a rebalance, whatever it has asked for (Kafka
+        4.3.1; findings/kafka-static-member-does-not-get-an-added-topic.sh).
         """
         is_current = ConsumerProtocolMemberAssignment.decode(encoded).user_data == _encode(self._subscription)
         self._rejections += not is_current
