@@ -132,11 +132,11 @@ async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried
         return verdict.reason
 
     await pause.write(bus, function, pause.Pause(since_ms=clocks.now_ms(clock)))
-    assert re.search("could not be tested.*is paused", await judge(1))
+    assert re.search("could not be tested.*is paused", await judge(3))
     await host.stop(kill=True)
     await pause.resume(bus, function)
     await waiting.wait_until_equal(lambda: bus.list_members(function), [])
-    assert re.search("could not be tested.*no worker", await judge(1))
+    assert re.search("could not be tested.*no worker", await judge(3))
     await bus.publish([NewRecord(topic, b"{}", partition=0)])
     await host.start()
     assert "a bug" in await judge(100)
