@@ -302,11 +302,6 @@ class BaseBatchContext(Sequence[C]):
         self._effects.failures.setdefault(index % len(self), error)
 
     @property
-    def failed_indexes(self) -> list[int]:
-        """The indexes of the records that were marked with `fail`."""
-        return sorted(self._effects.failures)
-
-    @property
     def records(self) -> list[Record]:
         """The records of the batch as they were read from the bus, not decoded."""
         return self._effects.records
@@ -355,3 +350,8 @@ class BatchContext(BaseBatchContext[Context], AsyncResources):
 
     def _create_context(self, effects: Effects) -> Context:
         return Context(effects)
+
+
+def list_failed_indexes(ctx: BatchContext) -> list[int]:
+    """Returns the indexes of the records that were marked with `ctx.fail`. For code that wraps a handler."""
+    return sorted(ctx._effects.failures)  # noqa: SLF001 (this module's own class; handlers must not see it)

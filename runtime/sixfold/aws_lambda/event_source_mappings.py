@@ -36,7 +36,7 @@ from sixfold.aws_lambda.request import (
 from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, Bus, BusError, Record, Start, TopicPartition
-from sixfold.context import BatchContext
+from sixfold.context import BatchContext, list_failed_indexes
 from sixfold.files.lock import FileLock
 from sixfold.functions import Batch, Retry
 from sixfold.gateway.aws.account import ACCOUNT, REGION
@@ -227,7 +227,7 @@ class _MappingWorker:
         except BaseException:  # a timeout cancels the call
             self._report_result(records, ctx, range(len(records)))
             raise
-        self._report_result(records, ctx, ctx.failed_indexes)
+        self._report_result(records, ctx, list_failed_indexes(ctx))
 
     def _report_result(self, records: Sequence[Record], ctx: BatchContext, failed_indexes: Sequence[int]) -> None:
         """A success in one partition does not hide that another one is being retried."""
