@@ -7,7 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.conftest import missing
 
+from sixfold import platform
 from sixfold.clock import SystemClock
 from sixfold_functions.serverless.isolation import memory
 
@@ -72,6 +74,8 @@ async def test_a_process_above_its_limit_is_killed(source: str, tmp_path: Path) 
 
 
 async def test_stacks_reserved_addresses_mapped_files_and_forks_do_not_count(tmp_path: Path) -> None:
+    if platform.find_file_system_type(tmp_path) == "tmpfs":
+        missing("a temporary directory on a disk, because a mapped file in tmpfs is memory; set TMPDIR")
     child, clock = await start(ORDINARY, tmp_path), CountingClock()
     assert child.stdout
     await child.stdout.readline()
