@@ -377,7 +377,7 @@ def _format_caller(call: iam.ApiCall) -> str:
 
 
 async def _close_abandoned_release(process: Process, name: str) -> None:
-    """Ends an open release whose run was terminated, because it would block the application for ever."""
+    """Ends an open release whose run was terminated, because it would block the application forever."""
     from sixfold.workflows.store import RunReader
 
     release = plans.find_open_release(await STORE.read(process), name)
