@@ -13,7 +13,7 @@ import itertools
 import re
 import shutil
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
@@ -46,6 +46,7 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
+from sixfold_functions.racing import race
 
 NETWORK_ACTION, IMAGE_ACTION, IMAGE_KEY = "sixfold:BuildNetwork", "sixfold:BuildImage", "sixfold:Image"
 FREE_BYTES_MIN = 128 << 20
@@ -93,18 +94,6 @@ class BuildError(errors.SixfoldError):
 def build_report(work: Work, status: str, **fields: Any) -> ActionReported:
     """Creates the event that reports the `status` of the build `work` to its pipeline."""
     return ActionReported(pipeline=work.pipeline_id, execution=work.execution, run=work.run, status=status, **fields)
-
-
-async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Runs coroutines until the first one ends, and cancels the others. Returns its result or raises its error."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task.done()).result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Build:

@@ -20,6 +20,7 @@ from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories
 from sixfold_functions.pipeline.model import ABANDONED, FAILED, Work
+from sixfold_functions.racing import race
 
 BUILD_OVERHEAD_S = 3600.0
 """Time for waiting and cleaning up, in addition to the build's own `timeout_s`."""
@@ -64,9 +65,7 @@ async def run_build(work: Work, ctx: Context) -> ActionReported | None:
     limit = asyncio.timeout(timeout_s + BUILD_OVERHEAD_S)
     try:
         async with limit:
-            report = await builder.race(
-                run_when_allowed(), _wait_until_ended(process, work, may_start), show_progress()
-            )
+            report = await race(run_when_allowed(), _wait_until_ended(process, work, may_start), show_progress())
     except Exception as error:
         if not (ctx.is_last_attempt or limit.expired()):
             raise

@@ -18,6 +18,7 @@ from sixfold import clock as clocks
 from sixfold.publisher import Publisher
 from sixfold_events import Tombstone
 from sixfold_events.types.serverless import ServerlessCatalogChanged
+from sixfold_functions.racing import race
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.catalog import (
@@ -194,13 +195,13 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
 async def watch_canary(argument: tuple[Rollout, int], ctx: StepContext) -> None:
     """Returns when the canary has passed or is promoted. Raises ReleaseError if it does worse, or cannot be tested."""
-    await _unless_aborted(ctx, _race(_watch_canary(*argument, ctx), _wait_for_promotion(ctx)))
+    await _unless_aborted(ctx, race(_watch_canary(*argument, ctx), _wait_for_promotion(ctx)))
 
 
 async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
     name, release = rollout.version.application, _get_release(await STORE.read(ctx.process), ctx)
     if release.canary_ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
-        await _race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
+        await race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
     await _compare(name, started_at_ms, Trial(rollout.plan.canary_s, release.canary_time), ctx)
 
 
@@ -275,7 +276,7 @@ async def restore_alias(argument: tuple[Plan, str], ctx: StepContext) -> Version
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WAIT_TIMEOUT_S)
 async def wait_for_old_workers(plan: Plan, ctx: StepContext) -> None:
     """Waits until the failed version has no workers, so that it cannot get its dead letters again."""
-    await _race(_wait_for_workers(plan.release.application, ctx), _fail_at_stop(ctx))
+    await race(_wait_for_workers(plan.release.application, ctx), _fail_at_stop(ctx))
 
 
 @step(retry=Retry(attempts_max=30), timeout_s=CHECKS_TIMEOUT_S)
@@ -347,24 +348,12 @@ async def _unless_aborted(ctx: StepContext, work: Coroutine[Any, Any, T]) -> T:
             _require_not_aborted(await STORE.read(ctx.process, age_s_max=_POLL_INTERVAL_S), ctx)
             await ctx.process.clock.sleep(_POLL_INTERVAL_S)
 
-    return await _race(work, fail_at_abort(), _fail_at_stop(ctx))
+    return await race(work, fail_at_abort(), _fail_at_stop(ctx))
 
 
 async def _fail_at_stop(ctx: StepContext) -> Any:
     await ctx.process.stopping.wait()  # the worker would otherwise wait for a step that takes hours
     raise errors.TemporaryError("the process stops; the next one repeats this step")
-
-
-async def _race(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Returns the result or raises the error of the coroutine that ends first, and cancels the others."""
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task.done()).result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def _update(ctx: StepContext, **fields: object) -> None:
