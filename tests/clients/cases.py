@@ -12,7 +12,6 @@ import base64
 import functools
 import json
 import re
-import time
 import uuid
 from collections.abc import Callable
 from pathlib import Path
@@ -25,12 +24,9 @@ from botocore.config import Config
 from botocore.exceptions import ClientError, ParamValidationError
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding
-from tests.support.timeouts import TIMEOUT_FACTOR
-
-from sixfold.clock import SystemClock
+from tests.support.waiting import eventually_sync
 
 REGION = "us-east-1"
-CLOCK = SystemClock()
 SLOW_S = 60
 """Cases that wait for more than this are slow: `GetKeyLastUsage` is a minute behind."""
 
@@ -159,12 +155,23 @@ def run(case: dict[str, Any], account: Account) -> None:
     """Runs a case step by step. A step that takes effect later on AWS is repeated until it holds."""
     variables: dict[str, Any] = {"unique": uuid.uuid4().hex[:12], "region": REGION, "account": "000000000000"}
     for step in case["steps"]:
-        deadline = CLOCK.monotonic() + TIMEOUT_FACTOR * min(step.get("within_s", 0), 2 * SLOW_S)
-        while True:
-            try:
-                account.check(case, step, variables)
-                break
-            except (AssertionError, ClientError, pytest.fail.Exception):  # the last one: an error has not come yet
-                if CLOCK.monotonic() >= deadline or "differs" in case:
-                    raise
-                time.sleep(0.1)
+        within_s = 0 if "differs" in case else min(step.get("within_s", 0), 2 * SLOW_S)
+        _repeat(functools.partial(account.check, case, step, variables), within_s)
+
+
+def _repeat(check: Callable[[], None], within_s: float) -> None:
+    """Calls `check` until it passes. After `within_s`, raises its last error."""
+    errors: list[BaseException] = []
+
+    def has_passed() -> bool:
+        try:
+            check()
+        except (AssertionError, ClientError, pytest.fail.Exception) as error:  # the last one: an error has not come yet
+            errors.append(error)
+            return False
+        return True
+
+    try:
+        eventually_sync(has_passed, "the step holds", within_s)
+    except AssertionError:
+        raise errors[-1] from None

@@ -20,6 +20,7 @@ from tests.clients import aws_cli, peers
 from tests.functions.kms import boto_client
 from tests.functions.kms.local_system import System, running_system
 from tests.support import buses
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold_functions.iam.client import format_role_arn
 
@@ -132,7 +133,9 @@ def run_pytest(
     """How each of a client's own tests ended: `passed`, or as JUnit's report has it (`failure`, the message)."""
     command = [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--junitxml={report}", *args]
     variables = {**environment, "PYTHONDONTWRITEBYTECODE": "1"}
-    completed = subprocess.run(command, cwd=directory, env=variables, capture_output=True, text=True, timeout=600)
+    completed = subprocess.run(
+        command, cwd=directory, env=variables, capture_output=True, text=True, timeout=10 * HANG_TIMEOUT_S
+    )
     assert report.exists(), completed.stdout[-3000:] + completed.stderr[-3000:]
     outcomes = {}
     for case in ElementTree.parse(report).iter("testcase"):

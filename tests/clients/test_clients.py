@@ -20,6 +20,7 @@ from tests.clients import peers
 from tests.clients.conftest import PROGRAMS, REGION, Cloud, RunClient, create_key
 from tests.functions.iam import principals
 from tests.support import brokers, waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.client import format_role_arn
@@ -139,7 +140,7 @@ async def test_vault_unseals_itself_with_a_key(cloud: Cloud, guards: Path, key: 
             finally:
                 running.terminate()
 
-    async with httpx.AsyncClient(timeout=30) as http:
+    async with httpx.AsyncClient(timeout=HANG_TIMEOUT_S) as http:
 
         async def is_sealed() -> bool | None:
             """None while nobody answers."""

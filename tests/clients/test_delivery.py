@@ -14,6 +14,7 @@ from tests.functions.deploy.local_system import hooks, write_files
 from tests.functions.git.cloud import running_cloud
 from tests.functions.git.git_client import Git
 from tests.functions.pipeline.cloud import Cloud
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold_functions.pipeline.capability import capability as pipelines
 
@@ -42,7 +43,9 @@ def test_opentofu_applies_runs_and_destroys_a_pipeline(terraform: Path, delivery
 
     def tofu(command: str, *options: str) -> str:
         args = [str(terraform / "bin" / "tofu"), command, "-no-color", *options]
-        completed = subprocess.run(args, capture_output=True, text=True, env=environment, cwd=directory, timeout=600)
+        completed = subprocess.run(
+            args, capture_output=True, text=True, env=environment, cwd=directory, timeout=10 * HANG_TIMEOUT_S
+        )
         assert completed.returncode == 0, completed.stdout[-5000:] + completed.stderr
         return completed.stdout
 

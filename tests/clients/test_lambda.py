@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 from tests.clients import aws_cli
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.serverless import systems
 from tests.serverless.lambda_cloud import pack
 from tests.support.pages import Page
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold.aws_lambda.api import RUNTIME
 from sixfold.bus import TopicSpec
@@ -40,7 +42,7 @@ def get_url(system: Sixfold) -> str:
 
 def wait_for_batch(system: Sixfold, text: str) -> None:
     system.run_ok("publish", "--topic", "orders", "--key", "ada", "--data", "{}")
-    eventually(lambda: text in system.run("logs", "invoked.orders").stdout, f"the handler has logged {text}")
+    eventually_sync(lambda: text in system.run("logs", "invoked.orders").stdout, f"the handler has logged {text}")
 
 
 def test_the_commands_of_the_guide_work(system: Sixfold, tmp_path: Path) -> None:
@@ -61,7 +63,9 @@ def test_opentofu_applies_updates_and_destroys_a_function(terraform: Path, syste
 
     def tofu(command: str, *options: str) -> None:
         args = [str(terraform / "bin" / "tofu"), command, "-no-color", *options]
-        completed = subprocess.run(args, capture_output=True, text=True, env=environment, cwd=directory, timeout=600)
+        completed = subprocess.run(
+            args, capture_output=True, text=True, env=environment, cwd=directory, timeout=10 * HANG_TIMEOUT_S
+        )
         assert completed.returncode == 0, completed.stdout[-5000:] + completed.stderr
 
     tofu("init", f"-plugin-dir={terraform / 'plugins'}")

@@ -17,6 +17,7 @@ import pytest
 from tests.clients import peers
 from tests.clients.conftest import PROGRAMS, run_pytest
 from tests.support.checkout import ROOT
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import capability, credentials
 from sixfold_functions.policy.wildcards import matches
@@ -140,7 +141,9 @@ def testing_system(tmp_path: Path) -> Iterator[Mapping[str, str]]:
     sixfold = [sys.executable, "-m", "sixfold", "--data-dir", str(tmp_path / "data")]
     args = ["up", "--port", "0", "--without", "volume", "--without", "deploy", "--detach", "--json"]
     environment = {**os.environ, "SIXFOLD_ACCOUNT": ACCOUNT, "PYTHONPATH": f"{ROOT}:{metadata.parent}"}
-    started = subprocess.run([*sixfold, *args], env=environment, capture_output=True, text=True, timeout=100)
+    started = subprocess.run(
+        [*sixfold, *args], env=environment, capture_output=True, text=True, timeout=2 * HANG_TIMEOUT_S
+    )
     assert started.returncode == 0, started.stderr
     try:
         token = credentials.read_token(tmp_path / "data" / credentials.DIRECTORY / credentials.BOOTSTRAP)
@@ -162,7 +165,7 @@ def testing_system(tmp_path: Path) -> Iterator[Mapping[str, str]]:
             "PYTHONPATH": str(PROGRAMS),
         }
     finally:
-        subprocess.run([*sixfold, "down"], capture_output=True, timeout=60, check=True)
+        subprocess.run([*sixfold, "down"], capture_output=True, timeout=HANG_TIMEOUT_S, check=True)
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from tests.delivery.model import INSTANCES, name_execution
 from tests.functions.deploy.local_system import write_files
 from tests.functions.git.git_client import Git
 from tests.support import leftovers
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually, wait_for_next_ms
 
@@ -227,7 +228,7 @@ class System:
             self._clients.enter_context(contextlib.closing(account.client(service, "", REGION)))
             for service in ("codecommit", "codepipeline", "codedeploy")
         )
-        self._http = httpx.Client(auth=OperatorSignature(self.data_dir), timeout=120, trust_env=False)
+        self._http = httpx.Client(auth=OperatorSignature(self.data_dir), timeout=2 * HANG_TIMEOUT_S, trust_env=False)
         self._clients.enter_context(self._http)
 
     async def _kill_leftovers(self) -> None:

@@ -17,6 +17,7 @@ from tests.faults.cell import HUB, Zones
 from tests.faults.crew import CLIENTS, Crew, ProcessExit
 from tests.faults.history import Progress
 from tests.support import brokers, disks
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -61,7 +62,7 @@ async def _records(client: VolumeClient, node: str, last_lsn: int) -> list[bytes
     async def read_on() -> bool:
         while len(records) < last_lsn:
             count = min(last_lsn - len(records), READ_RECORDS)
-            payloads = (await client.read(len(records) + 1, count, node=node, timeout_s=30.0)).payloads
+            payloads = (await client.read(len(records) + 1, count, node=node, timeout_s=HANG_TIMEOUT_S)).payloads
             if not payloads:
                 return False  # level already; that all of it is durable it may hear a moment later
             records.extend(payloads)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from tests.conftest import missing
 from tests.support.checkout import ROOT
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 
@@ -19,7 +20,9 @@ pytestmark = [pytest.mark.timeout(600), pytest.mark.slow]
 def run(directory: Path, *args: str) -> tuple[int, dict[str, Any], str]:
     """`python -m tests.faults …`: its exit code, its summary and all that it said."""
     command = [sys.executable, "-m", "tests.faults", "--directory", str(directory / "run"), *args]
-    result = subprocess.run(command, cwd=ROOT, env=os.environ, capture_output=True, text=True, timeout=580, check=False)
+    result = subprocess.run(
+        command, cwd=ROOT, env=os.environ, capture_output=True, text=True, timeout=10 * HANG_TIMEOUT_S, check=False
+    )
     assert result.stdout.endswith("}\n"), result.stdout + result.stderr
     return result.returncode, json.loads(result.stdout.splitlines()[-1]), result.stdout + result.stderr
 

@@ -28,6 +28,7 @@ from tests.functions.git.cloud import running_cloud
 from tests.functions.pipeline import cloud as pipelines
 from tests.functions.pipeline.cloud import action, stage
 from tests.runtime.cli.commands import Sixfold
+from tests.support.waiting import eventually_sync
 
 import sixfold_functions
 from sixfold import credentials
@@ -106,7 +107,7 @@ class Cloud(pipelines.Cloud):
             summaries = attempt(lambda: self.executions(repository)) or []
             return next((summary for summary in summaries if commit in str(summary.get("sourceRevisions"))), {})
 
-        return self.wait_until(find, f"{commit} has started the pipeline {repository}")
+        return eventually_sync(find, f"{commit} has started the pipeline {repository}")
 
 
 @pytest.fixture(scope="module")

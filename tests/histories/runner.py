@@ -6,7 +6,6 @@ import contextlib
 import os
 import random
 import signal
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -16,13 +15,13 @@ from tests.functions.mysql.databases import Database
 from tests.histories import contents, statements, variables
 from tests.histories.contents import Contents
 from tests.histories.sessions import Sessions
+from tests.support.waiting import eventually_sync
 
 from sixfold import clock as clocks
 
 STATEMENTS = 100
 """A history has at least this number of statements that succeed."""
 SWITCHOVER, KILL_MARIADB, KILL_PROCESS = "switch-over", "kill of the primary's MariaDB", "kill of the primary's process"
-_POLL_S = 0.1
 
 
 class HistoryError(AssertionError):
@@ -143,17 +142,20 @@ class Runner:
 
     def _wait_for(self, expectation: str, find_problem: Callable[[], str]) -> None:
         """Waits until `find_problem` returns an empty text."""
-        deadline_s = self._clock.monotonic() + databases.DEADLINE_S
-        while True:
+        problem = ""
+
+        def is_solved() -> bool:
+            nonlocal problem
             try:
                 problem = find_problem()
             except pymysql.MySQLError as error:
                 problem = f"{error}; {self._describe_servers()}"
-            if not problem:
-                return
-            if self._clock.monotonic() > deadline_s:
-                raise HistoryError(f"expected within {databases.DEADLINE_S:g} s: {expectation}; found: {problem}")
-            time.sleep(_POLL_S)
+            return not problem
+
+        try:
+            eventually_sync(is_solved, expectation, 60)
+        except AssertionError as error:
+            raise HistoryError(f"{error}; found: {problem}") from error
 
 
 def _check_equal(name: str, expected: Contents, actual: Contents) -> None:

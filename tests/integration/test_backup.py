@@ -17,6 +17,7 @@ import pytest
 from examples.demo import system
 from tests.functions.backup.test_backup import AUTHOR, PASSPHRASE, records
 from tests.support import brokers, leftovers
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import CLOCK, eventually
 
@@ -43,7 +44,9 @@ Acknowledged = dict[str, list[tuple[int, Any]]]
 
 def gateway(data_dir: Path) -> httpx.AsyncClient:
     url = system_file.read_gateway_url(data_dir) or ""
-    return httpx.AsyncClient(base_url=url, auth=OperatorSignature(data_dir), timeout=120, trust_env=False)
+    return httpx.AsyncClient(
+        base_url=url, auth=OperatorSignature(data_dir), timeout=2 * HANG_TIMEOUT_S, trust_env=False
+    )
 
 
 async def kms_client(data_dir: Path, bus: Bus) -> KmsClient:
@@ -73,7 +76,7 @@ async def load(shell: system.Shell, acknowledged: Acknowledged) -> None:
         return await kms.generate_data_key(await kms.create_key())
 
     async def record(data: bytes) -> Any:
-        return (await volume.append([data], timeout_s=120)).first_lsn, data
+        return (await volume.append([data], timeout_s=2 * HANG_TIMEOUT_S)).first_lsn, data
 
     async def repeat(kind: str, write: Callable[[bytes], Awaitable[Any]]) -> None:
         while True:
@@ -120,7 +123,7 @@ async def check(shell: system.Shell, acknowledged: Acknowledged, until_ms: int) 
         await eventually(has_an_event_for_each_commit_and_no_other, "the events match the commits")
         for key in due["key"]:
             assert await kms.decrypt(key.ciphertext_blob) == key.plaintext
-        last_lsn = (await volume.append([b"after the restore"], timeout_s=120)).last_lsn
+        last_lsn = (await volume.append([b"after the restore"], timeout_s=2 * HANG_TIMEOUT_S)).last_lsn
         assert set(due["record"]) <= set(zip(itertools.count(1), (await volume.read(1, last_lsn)).payloads))
 
 

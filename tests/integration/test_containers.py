@@ -27,6 +27,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from tests.conftest import missing
 from tests.faults import cell
 from tests.support import brokers, counting_app, waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import App, Context, Event, function
 from sixfold.bus import open_bus
@@ -144,7 +145,7 @@ class Stack:
         self._compose = [*compose_tool(), "--project-name", self._project, *files]
         self.ports = {zone: brokers.free_port() for zone in ZONES}
         self.ca_file = directory / "ca.pem"
-        self._engine = docker.from_env(timeout=600)
+        self._engine = docker.from_env(timeout=10 * HANG_TIMEOUT_S)
 
     def compose(self, *args: str) -> None:
         ports = dict(
@@ -228,7 +229,9 @@ class Client:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/cloudevents-batch+json"}
         url = f"https://127.0.0.1:{self._stack.ports[zone]}{path}"
         options["verify"] = ssl.create_default_context(cafile=self._stack.ca_file)
-        return httpx.request(method, url, headers=headers, timeout=60, trust_env=False, **options).raise_for_status()
+        return httpx.request(
+            method, url, headers=headers, timeout=HANG_TIMEOUT_S, trust_env=False, **options
+        ).raise_for_status()
 
     def _kms(self, zone: str) -> Any:
         key = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self._token}

@@ -22,6 +22,7 @@ from examples.demo import context, data_directory, steps, system
 from tests.conftest import missing
 from tests.support import leftovers
 from tests.support.checkout import ROOT, Checkout
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
@@ -108,7 +109,7 @@ class Machine:
         try:
             await shell.stdout.readuntil(b"as the operator:\n")
             url, ticket = (await shell.stdout.readline()).decode().strip().split("#ticket=")
-            async with httpx.AsyncClient(base_url=f"{url}api/", trust_env=False, timeout=60) as client:
+            async with httpx.AsyncClient(base_url=f"{url}api/", trust_env=False, timeout=HANG_TIMEOUT_S) as client:
                 session = await client.post("session", headers={"Authorization": f"Bearer {ticket}"})
                 client.headers["Authorization"] = f"Bearer {session.raise_for_status().json()['token']}"
                 yield client

@@ -19,6 +19,7 @@ from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.errors import GroupAuthorizationFailedError
 from tests.support import brokers, buses, members, naming, waiting
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, read_values, values
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold.bus.base import (
@@ -80,7 +81,7 @@ async def test_a_deleted_topic_can_cause_a_partial_write(
         await bus.publish(both)
         await kafka.delete_topic(goes)
         with pytest.raises(PartialWriteError, match=goes):
-            await asyncio.wait_for(bus.publish(both), 30)
+            await asyncio.wait_for(bus.publish(both), 30 * TIMEOUT_FACTOR)
         assert await bus.offsets(TopicPartition(stays, 0)) == (0, 2)
         with pytest.raises(UnknownTopicError, match=goes):
             await bus.publish(both)
@@ -96,7 +97,7 @@ async def test_a_lowered_limit_can_cause_a_partial_write(
     await brokers.configure(cluster.url, topic, {"max.message.bytes": "100000"})
 
     async def is_rejected() -> bool:
-        return not await asyncio.wait_for(kafka.publish(records), 30)
+        return not await asyncio.wait_for(kafka.publish(records), 30 * TIMEOUT_FACTOR)
 
     with pytest.raises(PartialWriteError, match=topic):  # a broker applies a setting some time after it confirms it
         await waiting.eventually(is_rejected, "the broker applies the limit")
@@ -187,7 +188,7 @@ async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, n
                 await consumer.fetch(wait_s=0.2)
 
     with pytest.raises(BusError, match="open the consumer again") as caught:
-        await asyncio.wait_for(lost(), 60)
+        await asyncio.wait_for(lost(), 60 * TIMEOUT_FACTOR)
     assert not isinstance(caught.value, BusUnavailableError), "a caller that waits for the bus would wait forever"
     async with kafka.subscribe(group, [topic]) as successor:
         await waiting.collect(successor, 1)

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import admin
-from tests.runtime.cli.commands import Sixfold, eventually, read_until
+from tests.runtime.cli.commands import Sixfold, read_until
 from tests.support import secured, waiting
+from tests.support.waiting import eventually_sync
 
 from sixfold import pause
 from sixfold.bus import open_bus
@@ -110,10 +111,10 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
             rewind = [*bus, *app, "rewind", "count", "--to", "earliest", "--tables", "empty"]
             assert "count.totals.changelog" in sixfold.run_failing(*rewind, code=1)
             allow(broker, secured.USER, OPERATOR)
-            eventually(lambda: sixfold.run(*rewind).returncode == 0, "the rewind succeeds")
+            eventually_sync(lambda: sixfold.run(*rewind).returncode == 0, "the rewind succeeds")
             sixfold.run_ok(*bus, "resume", "count")
             assert "total 3" not in read_until(process, "total 1") + read_until(process, "total 2")
-            eventually(lambda: sixfold.run_ok(*bus, *app, "dlq", "list", "--json").strip(), "it has failed again")
+            eventually_sync(lambda: sixfold.run_ok(*bus, *app, "dlq", "list", "--json").strip(), "it has failed again")
             assert sixfold.json(*bus, *app, "dlq", "redrive", "count", "--all")["redriven"] == [1]
         finally:
             sixfold.kill()

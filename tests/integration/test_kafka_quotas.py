@@ -18,6 +18,7 @@ from aiokafka import TopicPartition as KafkaPartition
 from structlog.testing import capture_logs
 from tests.support import brokers, naming, quotas, waiting
 from tests.support.records import create_topic, read_values
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import Context, Event, function
 from sixfold.bus.base import Bus, NewRecord, TopicPartition
@@ -241,12 +242,14 @@ async def test_large_records_pass_a_slow_connection_in_both_directions(
     values = [bytes(900_000), b"small"]
     async with quotas.slow_link(broker, RATE) as bootstrap, open_bus(bootstrap, tmp_path, 2) as far:
         await far.publish([NewRecord("parcels", value, partition=0) for value in values])
-        assert await asyncio.wait_for(read_values(far, "parcels"), DEADLINE_S) == values
+        assert await asyncio.wait_for(read_values(far, "parcels"), HANG_TIMEOUT_S) == values
 
 
 def list_transactional_ids(bootstrap: str) -> str:
     tool = ["tool", "org.apache.kafka.tools.TransactionsCommand", "--bootstrap-server", bootstrap, "list"]
-    return subprocess.run([brokers.LOCAL, *tool], check=True, capture_output=True, text=True, timeout=120).stdout
+    return subprocess.run(
+        [brokers.LOCAL, *tool], check=True, capture_output=True, text=True, timeout=2 * HANG_TIMEOUT_S
+    ).stdout
 
 
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])

@@ -25,6 +25,7 @@ from tests.runtime.cli.commands import Sixfold
 from tests.runtime.schema_registry.stub_server import StubResponse, serve_responses
 from tests.support import authorities, brokers, naming, secured, waiting
 from tests.support.records import create_topic, publish_numbers, read_values
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 from tests.support.tree import ProcessTree
 
 from sixfold import Context, Event, function, topics
@@ -142,7 +143,7 @@ async def get_rejection(bootstrap: str, directory: Path) -> str:
     watched = asyncio.get_running_loop()._selector.get_map()  # type: ignore[attr-defined]
     before = len(watched)
     with pytest.raises((BusRejectedError, BusUnavailableError)) as caught:
-        async with asyncio.timeout(20), open_bus(f"kafka://{bootstrap}", data_dir=directory):
+        async with asyncio.timeout(20 * TIMEOUT_FACTOR), open_bus(f"kafka://{bootstrap}", data_dir=directory):
             pass
     assert bootstrap in str(caught.value)
     assert not any(secret in str(caught.value) for secret in SECRETS)
@@ -298,7 +299,7 @@ async def read_replies(broker: secured.SecuredBroker, count: int) -> list[Any]:
     consumer = AIOKafkaConsumer(
         "acl.answered", auto_offset_reset="earliest", isolation_level="read_committed", **broker.admin
     )
-    async with consumer, asyncio.timeout(waiting.DEADLINE_S):
+    async with consumer, asyncio.timeout(HANG_TIMEOUT_S):
         records = [await consumer.getone() for _ in range(count)]
     return [registry.decode(record.value, record.headers) for record in records]
 

@@ -26,6 +26,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from tests.runtime.cli import commands
 from tests.support import brokers, buses, naming, waiting
 from tests.support.records import create_topic, read_records
+from tests.support.waiting import eventually_sync
 
 from sixfold import Context, Event, function
 from sixfold.bus import Bus, NewRecord, TopicPartition, open_bus, reader
@@ -93,7 +94,7 @@ class Application:
 
     def apply(self) -> None:
         self.sixfold.run_ok(*self.options, "topics", "apply")
-        commands.eventually(lambda: not self.plan(), "the broker has the new settings")
+        eventually_sync(lambda: not self.plan(), "the broker has the new settings")
 
     def diagnose(self) -> str:
         """The faults that `doctor` finds in topics."""
@@ -110,7 +111,7 @@ class Application:
 
         output_count = len(read_counts())
         self.sixfold.run_ok(*self.options, "publish", self.pay, "--data", '{"k": "a"}')
-        counts: list[int] = commands.eventually(lambda: read_counts()[output_count:], "the function emits")
+        counts: list[int] = eventually_sync(lambda: read_counts()[output_count:], "the function emits")
         return counts[-1]
 
     def read_rejection(self) -> str:
@@ -172,17 +173,17 @@ def test_a_changelog_may_be_compacted_but_not_truncated(
             return await reader.record_at(bus, log, 0) is None
 
     with commands.running(sixfold, *application.run_command, ready="partitions assigned"):
-        commands.eventually(lambda: application.count_next() and asyncio.run(is_compacted()), "the first row is gone")
+        eventually_sync(lambda: application.count_next() and asyncio.run(is_compacted()), "the first row is gone")
         count = application.count_next()
     sixfold.data_dir = sixfold.data_dir.with_name("other")
     with commands.running(sixfold, *application.run_command, ready="partitions assigned"):
         assert application.count_next() == count + 1
 
     asyncio.run(brokers.configure(application.url, log.topic, {"cleanup.policy": "delete"}))
-    commands.eventually(lambda: application.read_policy() == "delete", "the broker has the new settings")
+    eventually_sync(lambda: application.read_policy() == "delete", "the broker has the new settings")
     application.administer(lambda admin: admin.delete_records({KafkaPartition(*log): RecordsToDelete(1)}))
     asyncio.run(brokers.configure(application.url, log.topic, COMPACT_OFTEN))
-    commands.eventually(lambda: application.read_policy() == "compact", "it is compacted again")
+    eventually_sync(lambda: application.read_policy() == "compact", "it is compacted again")
     assert f"sixfold topics delete {log.topic} --force --yes" in application.read_rejection()
     assert f"{log.topic} has lost records" in application.diagnose()
     assert "has lost rows" in sixfold.run_failing(
@@ -199,7 +200,7 @@ def test_a_changelog_may_be_compacted_but_not_truncated(
     application.apply()
     sixfold.run_ok(*application.options, "rewind", application.name, "--to", "earliest", "--tables", "empty")
     with commands.running(sixfold, *application.run_command, ready="partitions assigned"):
-        commands.eventually(lambda: application.count_next() > count + 2, "the table is rebuilt")
+        eventually_sync(lambda: application.count_next() > count + 2, "the table is rebuilt")
 
 
 @pytest.mark.long

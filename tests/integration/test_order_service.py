@@ -16,7 +16,7 @@ from pathlib import Path
 import httpx
 import pytest
 from tests.support import buses, naming, waiting
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[2] / "examples" / "11-order-service"
@@ -45,7 +45,7 @@ async def serve(
         )
     with process:
         try:
-            async with httpx.AsyncClient(base_url=url, timeout=60 * TIMEOUT_FACTOR) as http:
+            async with httpx.AsyncClient(base_url=url, timeout=HANG_TIMEOUT_S) as http:
                 yield process, http
         finally:
             process.kill()

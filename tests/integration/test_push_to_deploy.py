@@ -14,6 +14,7 @@ from examples.demo import system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
 from tests.support.checkout import Checkout
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
@@ -47,7 +48,7 @@ def get_revisions(tree: ProcessTree) -> dict[str, str]:
     for instance in INSTANCES:
         state = tree.data_dir / "deploy" / "instances" / instance / "root" / "run" / "web.json"
         url = f"{json.loads(state.read_text())['url']}/version"
-        revisions[instance] = httpx.get(url, trust_env=False, timeout=10).json()["revision"]
+        revisions[instance] = httpx.get(url, trust_env=False, timeout=HANG_TIMEOUT_S).json()["revision"]
     return revisions
 
 

@@ -16,6 +16,7 @@ import pytest
 from tests.conftest import missing
 from tests.runtime.cli.commands import read_until
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 PAGES = [
     Page(ROOT / name)
@@ -105,7 +106,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     yield reader
     for process in reversed(reader.started):
         process.send_signal(signal.SIGINT)
-        process.communicate(timeout=60)
+        process.communicate(timeout=HANG_TIMEOUT_S)
     # What was deployed belongs to the instances, which outlive the system as machines do.
     for state in reader.clone.glob(".sixfold/deploy/instances/*/root/run/web.json"):
         with contextlib.suppress(ProcessLookupError):

@@ -17,6 +17,7 @@ from tests.conftest import missing
 from tests.integration.test_push_to_deploy import sixfold
 from tests.support import programs
 from tests.support.checkout import Checkout
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import ProcessTree
 
 
@@ -79,7 +80,7 @@ async def test_a_push_is_deployed_over_tls(tmp_path: Path) -> None:
             )
             try:
                 assert agent.stdout is not None
-                async with asyncio.timeout(60):
+                async with asyncio.timeout(HANG_TIMEOUT_S):
                     await agent.stdout.readuntil(expected)
             finally:
                 agent.kill()

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 from tests.models import failover, runner
 from tests.models.failover import files
-from tests.models.failover.cluster import Cluster
+from tests.models.failover.cluster import POLL_S, Cluster
 from tests.models.failover.faults import FAULTS, LOG_FAULTS
+from tests.support.waiting import eventually
 
 from sixfold.testing import simulation
 from sixfold_functions.mysql import election
@@ -75,7 +76,7 @@ def simulate(scenario: Callable[[Cluster], Coroutine[Any, Any, None]], names: st
 def test_one_replica_replaces_a_failed_primary_within_a_limit(fault: str, limit_s: float) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with FAULTS[fault](cluster.machines["a"]):
-            await cluster.wait_until(lambda: cluster.machines["b"].is_writable, limit_s, "a new primary")
+            await eventually(lambda: cluster.machines["b"].is_writable, "a new primary", limit_s, every_s=POLL_S)
         await failover.wait_until_healthy(cluster)
         assert cluster.count("is promoting") == 1
 
@@ -105,7 +106,7 @@ def test_a_switchover_reaches_its_target_and_the_primary_serves_while_that_lags(
             await asyncio.sleep(5.0)
             await failover.inject(target, "switch-over", 5.0)
             assert cluster.machines["a"].is_writable
-        await cluster.wait_until(lambda: target.is_writable, 3.0, "the target as the primary")
+        await eventually(lambda: target.is_writable, "the target as the primary", 3.0, every_s=POLL_S)
         await failover.wait_until_healthy(cluster)
         times_s = [commit.started_s for commit in cluster.commits[first:]]
         assert max(later - earlier for earlier, later in itertools.pairwise(times_s)) < 2.0
@@ -147,8 +148,8 @@ def test_a_former_primary_with_ddl_that_is_not_durable_is_replaced_in_an_idle_da
         async with FAULTS["partition"](former):
             for _ in range(statements):
                 cluster.write(files.DDL)
-            await cluster.wait_until(lambda: cluster.machines["b"].is_writable, 3.0, "a new primary")
-        await cluster.wait_until(lambda: former.role == election.REPLICA, limit_s, "a replica")
+            await eventually(lambda: cluster.machines["b"].is_writable, "a new primary", 3.0, every_s=POLL_S)
+        await eventually(lambda: former.role == election.REPLICA, "a replica", limit_s, every_s=POLL_S)
         assert cluster.count(REPLACES) == 1
 
     simulate(scenario)
@@ -204,7 +205,7 @@ def test_replicas_get_the_primarys_data_if_the_log_does_not_reproduce_it(fault: 
             await failover.inject(primary, fault, 0.02)
             if failure:
                 await failover.inject(primary, failure, 3.0)
-        await cluster.wait_until(lambda: cluster.count(f"b {REPLACES}"), 60.0, "new files")
+        await eventually(lambda: cluster.count(f"b {REPLACES}"), "new files", 60.0, every_s=POLL_S)
 
     simulate(scenario)
 
@@ -240,7 +241,7 @@ def test_a_restarted_process_still_recovers_the_files_that_it_had_as_the_primary
         async with FAULTS["slow comparison"](primary):
             await failover.inject(primary, "differing DDL", 0.1)
             await failover.inject(primary, "crash of the machine", 0.0)
-        await cluster.wait_until(lambda: cluster.count(REPLACES), 3.0, "new files")
+        await eventually(lambda: cluster.count(REPLACES), "new files", 3.0, every_s=POLL_S)
         await failover.inject(primary, "kill of the process", 0.0)
 
     simulate(scenario)

@@ -25,6 +25,7 @@ from tests.integration.test_kafka_acls import add_acls
 from tests.release.test_manifests import OLDEST_KUBERNETES
 from tests.runtime.cli.commands import Sixfold
 from tests.support import brokers, buses, commandline, naming, pods, secured, waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.supervisor.child import RestartPolicy
 
@@ -121,12 +122,12 @@ class Node:
             # KEDA's end offsets include transaction markers and open transactions.
             options = {"bootstrap.servers": self.bootstrap, "group.id": group, "isolation.level": "read_uncommitted"}
             with contextlib.closing(confluent_kafka.Consumer(options)) as consumer:
-                numbers = consumer.list_topics(topic, timeout=60).topics[topic].partitions
+                numbers = consumer.list_topics(topic, timeout=HANG_TIMEOUT_S).topics[topic].partitions
                 assert numbers
                 partitions = [confluent_kafka.TopicPartition(topic, number) for number in numbers]
                 lag = 0
-                for partition in consumer.committed(partitions, timeout=60):
-                    start, end = consumer.get_watermark_offsets(partition, timeout=60)
+                for partition in consumer.committed(partitions, timeout=HANG_TIMEOUT_S):
+                    start, end = consumer.get_watermark_offsets(partition, timeout=HANG_TIMEOUT_S)
                     if partition.offset >= 0:
                         lag += end - partition.offset
                     else:

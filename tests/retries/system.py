@@ -22,6 +22,7 @@ import uvicorn
 from tests.functions.git.git_client import Git, GitFailedError
 from tests.functions.kms.local_system import read_all, with_short_window
 from tests.retries.injector import Injector
+from tests.support.waiting import eventually
 
 from sixfold import credentials, key_by, sigv4
 from sixfold.capability import Capability
@@ -141,12 +142,8 @@ class System:
 
     async def wait_until(self, check: Callable[[], Awaitable[T]], description: str) -> T:
         """Returns the first true result of `check`, whose calls do not fail."""
-        for _ in range(int(WAIT_S_MAX / POLL_S)):
-            with self.injector.exempt():
-                if result := await check():
-                    return result
-            await asyncio.sleep(POLL_S)
-        raise AssertionError(f"not in {WAIT_S_MAX:g} virtual seconds: {description}")
+        with self.injector.exempt():
+            return await eventually(check, description, WAIT_S_MAX, every_s=POLL_S)
 
     async def read_events(self, cls: type[E]) -> list[E]:
         """Returns the events of a type as functions get them: a repeated id counts once."""

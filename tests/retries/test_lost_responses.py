@@ -11,6 +11,7 @@ import pytest
 from tests.functions.deploy.cloud import policy, unique
 from tests.functions.git.cloud import running_cloud
 from tests.functions.pipeline.cloud import Cloud, action, stage
+from tests.support.waiting import eventually_sync
 
 from sixfold.gateway.aws.service import Call
 from sixfold_functions.pipeline.capability import capability as pipeline_capability
@@ -85,7 +86,7 @@ def test_start_pipeline_execution_and_rollback_stage(cloud: Cloud) -> None:
     source = action("source", "Source/CodeCommit", outputs="code", RepositoryName=repository, BranchName="main")
     kind = cloud.create_action_type("Deploy")
     name = cloud.create_pipeline(stage(source), stage(action("ship", kind)), pipelineType="V2")
-    cloud.wait_until(lambda: "ship" in cloud.runs(name), "the job exists")
+    eventually_sync(lambda: "ship" in cloud.runs(name), "the job exists")
     cloud.pipelines.put_job_success_result(jobId=cloud.take_job(kind)["id"])
     target = cloud.wait_for_end(name)["pipelineExecutionId"]
     with lose_first_responses(cloud.pipelines):

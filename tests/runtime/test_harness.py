@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 from tests.runtime.sample_events import Bill, Order, batched, billing, orders
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver
 from tests.support.wrapped import WrappedBus
 
@@ -61,7 +62,7 @@ async def test_a_handler_that_emits_what_it_did_not_declare_stops_its_function_a
 async def test_the_harness_raises_the_error_of_a_worker_that_cannot_be_created() -> None:
     failing = mock.patch("sixfold.worker.runner.Worker", side_effect=DeclarationError("wrong"))
     with failing, pytest.raises(DeclarationError, match="wrong"):
-        await asyncio.wait_for(Harness(single).__aenter__(), 30)
+        await asyncio.wait_for(Harness(single).__aenter__(), HANG_TIMEOUT_S)
 
 
 @function(on=Order, emits=Bill, retry=Retry(attempts_max=2))

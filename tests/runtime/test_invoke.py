@@ -13,6 +13,7 @@ from typing import Annotated, Any
 
 import pytest
 from tests.runtime.sample_events import Bill, Order, batched
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver, eventually
 
 from sixfold import App, Batch, BatchContext, Context, Event, Field, PermanentError, Retry, TemporaryError, function
@@ -227,7 +228,11 @@ async def test_each_client_gets_the_reply_to_its_own_request() -> None:
         await deliver(harness, Order(number=1))
         assert await harness.records("system.replies") == [], "an event that is no request has no reply"
         async with create_client(harness) as first, create_client(harness) as second:
-            requests = [client.request(Order(number=n), timeout_s=20) for n in range(12) for client in (first, second)]
+            requests = [
+                client.request(Order(number=n), timeout_s=HANG_TIMEOUT_S)
+                for n in range(12)
+                for client in (first, second)
+            ]
             replies = asyncio.gather(*requests)
             while not replies.done():
                 await harness.until_idle()
@@ -257,7 +262,7 @@ async def test_a_batch_function_replies_to_each_record() -> None:
         ctx.reply(Bill(number=order.number))
 
     async with Harness(batched(echo)) as harness, create_client(harness) as client:
-        replies = await asyncio.gather(*(client.request(Order(number=n), timeout_s=20) for n in range(5)))
+        replies = await asyncio.gather(*(client.request(Order(number=n), timeout_s=HANG_TIMEOUT_S) for n in range(5)))
         assert replies == [Bill(number=n) for n in range(5)]
 
 
@@ -274,14 +279,14 @@ async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkey
     async with Harness(double, events=[RequestFailed]) as harness:
         monkeypatch.setattr(reader, "follow", fail_once)
         async with create_client(harness) as client:
-            assert await client.request(Order(number=1), timeout_s=20) == Bill(number=2)
+            assert await client.request(Order(number=1), timeout_s=HANG_TIMEOUT_S) == Bill(number=2)
 
 
 async def test_an_app_provides_a_client(tmp_path: Path) -> None:
     app = App("doubling", functions=(double,))
     async with Harness(double, events=[RequestFailed], data_dir=tmp_path) as harness:
         async with app.client(data_dir=tmp_path) as client:
-            assert await client.request(Order(number=21), timeout_s=20) == Bill(number=42)
+            assert await client.request(Order(number=21), timeout_s=HANG_TIMEOUT_S) == Bill(number=42)
             await client.publish(Order(number=1))
         assert await app.request(Order(number=4), 20, data_dir=tmp_path) == Bill(number=8)
         await harness.until_idle()

@@ -18,8 +18,10 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.runtime.cli.commands import ORDER, Sixfold, eventually, read_until, terminate
+from tests.runtime.cli.commands import ORDER, Sixfold, read_until, terminate
 from tests.support import leftovers
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus, credentials, platform
 from sixfold.bus import embedded
@@ -106,7 +108,7 @@ async def test_the_log_serves_no_peer_that_it_cannot_identify(tmp_path: Path, mo
             async with bus.open_bus("embedded:", data_dir=tmp_path):
                 pass
         with socket.socket(socket.AF_UNIX) as client:
-            client.settimeout(30)
+            client.settimeout(HANG_TIMEOUT_S)
             client.connect(str(embedded.get_socket_path(tmp_path / "bus")))
             assert client.recv(1) == b""
 
@@ -220,7 +222,7 @@ def test_a_busy_handler_ends_with_its_parent_on_simulated_macos(sixfold: Sixfold
     try:
         for parent in leftovers.find_processes(sixfold.data_dir).keys() - {handler}:
             os.kill(parent, signal.SIGKILL)
-        eventually(lambda: not leftovers.is_alive(handler), "the handler's process has ended")
+        eventually_sync(lambda: not leftovers.is_alive(handler), "the handler's process has ended")
     finally:
         platform.signal_group(handler, signal.SIGKILL)
 
@@ -231,7 +233,9 @@ def test_run_publish_and_tail_work_on_simulated_macos(sixfold: Sixfold) -> None:
     process = sixfold.start("run", str(sixfold.app))
     read_until(process, "ready")
     succeed(sixfold, *app, "publish", "order.placed", "--data", ORDER)
-    eventually(lambda: "o-1" in succeed(sixfold, *app, "tail", "order.accepted", "--json"), "the order is accepted")
+    eventually_sync(
+        lambda: "o-1" in succeed(sixfold, *app, "tail", "order.accepted", "--json"), "the order is accepted"
+    )
     terminate(process)
     succeed(sixfold, "run", "--detach", str(sixfold.app))
     succeed(sixfold, "down")
@@ -242,7 +246,7 @@ def test_the_functions_end_if_reload_is_killed_on_simulated_macos(sixfold: Sixfo
     process = sixfold.start("run", "--reload", str(sixfold.app))
     read_until(process, "ready")
     process.kill()
-    assert "action=ended" in process.communicate(timeout=60)[0]
+    assert "action=ended" in process.communicate(timeout=HANG_TIMEOUT_S)[0]
 
 
 @pytest.mark.slow
@@ -259,10 +263,12 @@ def test_up_serves_gateway_and_dashboard_on_simulated_macos(sixfold: Sixfold) ->
     assert system is not None
     bearer = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(sixfold.data_dir))}"}
     event = {"ce-id": "e-1", "ce-source": "/tests", "ce-type": "order.placed", "ce-specversion": "1.0"}
-    with httpx.Client(base_url=system.gateway_url, headers=bearer, trust_env=False, timeout=60) as client:
+    with httpx.Client(base_url=system.gateway_url, headers=bearer, trust_env=False, timeout=HANG_TIMEOUT_S) as client:
         client.post("/events", json=json.loads(ORDER), headers=event).raise_for_status()
         assert "<title>" in client.get("/dashboard/").raise_for_status().text
-    eventually(lambda: "o-1" in succeed(sixfold, *app, "tail", "order.accepted", "--json"), "the order is accepted")
+    eventually_sync(
+        lambda: "o-1" in succeed(sixfold, *app, "tail", "order.accepted", "--json"), "the order is accepted"
+    )
     assert "#ticket=" in succeed(sixfold, "dashboard", "--operator", "--print")
     checks = {result["check"]: result["status"] for result in json.loads(succeed(sixfold, "doctor", "--json"))}
     assert (checks["platform"], checks["sandbox"], checks["processes"]) == ("warning", "skipped", "ok")

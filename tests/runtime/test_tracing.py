@@ -17,6 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 from tests.runtime.sample_events import Bill, Order, batched, billing, create_record, orders
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver
 
 from sixfold import Context, Publisher, function
@@ -144,7 +145,7 @@ tracing.configure(os.environ, "worker-1")
 assert tracing.get_current().record_create_span("topic", "kafka", cloudevents.Attributes(id="i", type="t", source="/s"))
 """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")} | settings
-    return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True, timeout=60)
+    return subprocess.check_output([sys.executable, "-c", code], env=environment, text=True, timeout=HANG_TIMEOUT_S)
 
 
 def test_the_environment_selects_the_exporter_and_the_name_of_the_service() -> None:

@@ -8,8 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
+from tests.support.waiting import eventually_sync
 
 APP = """
 import os
@@ -78,7 +79,7 @@ class Project:
             lines = self.sixfold.run_ok("tail", f"{self.name}.counted", "--count", "100000", "--json").splitlines()
             return [json.loads(line)["data"] for line in lines] if len(lines) >= count else []
 
-        results: list[Any] = eventually(read, f"{self.name} has {count} results")
+        results: list[Any] = eventually_sync(read, f"{self.name} has {count} results")
         return results
 
 
@@ -97,4 +98,4 @@ def run_system(directory: Path, capabilities: str = "serverless", bus_url: str =
     finally:
         sixfold.kill()
         sixfold.spawn("down", timeout_s=200)
-    eventually(lambda: not leftovers.find_processes(sixfold.data_dir), "all processes have ended")
+    eventually_sync(lambda: not leftovers.find_processes(sixfold.data_dir), "all processes have ended")

@@ -16,9 +16,11 @@ from bench.serverless import packages
 from tests.clients.cases import Account
 from tests.functions.deploy.cloud import policy
 from tests.functions.git.git_client import Git
-from tests.runtime.cli.commands import Sixfold, eventually, read_until
+from tests.runtime.cli.commands import Sixfold, read_until
 from tests.serverless import systems
 from tests.serverless.systems import Project
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
 from sixfold.files import system_file
@@ -61,7 +63,7 @@ def read_audit(sixfold: Sixfold, name: str) -> list[tuple[str, str]]:
 
 
 def wait_for_canary(project: Project) -> None:
-    eventually(lambda: project.describe()["releases"][0]["canary_ends_at_ms"], "the canary runs")
+    eventually_sync(lambda: project.describe()["releases"][0]["canary_ends_at_ms"], "the canary runs")
 
 
 def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(sixfold: Sixfold, tmp_path: Path) -> None:
@@ -137,7 +139,7 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
         assert [http.post("/ann/releases", json=body | change).status_code for change in invalid] == [400] * 5
         assert http.post("/ann/rollback", content=bytes(2000)).status_code == 413
         path = f"/ann/releases/{http.post('/ann/releases', json=body).json()['id']}"
-        eventually(lambda: http.get(path).json()["finished_at_ms"], "the release ends")
+        eventually_sync(lambda: http.get(path).json()["finished_at_ms"], "the release ends")
         assert "it does not start" in http.get(path).json()["reason"]
         assert (http.get("/ann").status_code, http.get(url).json()) == (404, [])
     assert {code for _, code in read_audit(sixfold, "bob")} == {"AccessDeniedException"}
@@ -194,7 +196,7 @@ def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_
     assert (status, "no_such_package" in summary) == ("Failed", True)
 
     def wait_for_summary(text: str) -> None:
-        eventually(lambda: text in " ".join(sixfold.run_ok("pipeline", "show", "site").split()), text)
+        eventually_sync(lambda: text in " ".join(sixfold.run_ok("pipeline", "show", "site").split()), text)
 
     project.write("by hand")
     project.release("--name", "site", "--canary", "1h", "--no-wait")
@@ -204,7 +206,7 @@ def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_
     project.call("rollback", "site")
     wait_for_summary("version 3 of site runs as a canary")
     sixfold.run_ok("pipeline", "stop", "site")
-    eventually(lambda: project.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
+    eventually_sync(lambda: project.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
     assert get_live(project) == (1, None)
 
 
@@ -220,7 +222,7 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
     read_until(process, "runs as a canary until")
     assert "another release of bank is running" in sixfold.run_failing("release", str(bank.file), code=2)
     bank.add(*KEYS)
-    output, _ = process.communicate(timeout=200)
+    output, _ = process.communicate(timeout=4 * HANG_TIMEOUT_S)
     assert (process.returncode, "was rolled back" in output, "a defect" in output) == (1, True, True), output
     assert sorted(result["total"] for result in bank.read_results(48)) == [1] * 24 + [2] * 24
 
@@ -228,7 +230,7 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
     process = sixfold.start("release", str(bank.file), "--canary", "1h")
     read_until(process, "runs as a canary until")
     process.send_signal(signal.SIGINT)
-    assert "It goes on" in process.communicate(timeout=200)[0]
+    assert "It goes on" in process.communicate(timeout=4 * HANG_TIMEOUT_S)[0]
     bank.add(*KEYS)
     assert {result["label"] for result in bank.read_results(72) if result["total"] == 3} == {"one", "three"}
     assert bank.call("rollback", "bank")["state"] == "rolled_back"
@@ -251,14 +253,16 @@ def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfol
     post.write("one", f'if added.key == "invalid": {FAIL}')
     post.release()
     post.add("invalid", *KEYS)
-    eventually(lambda: sixfold.json("dlq", "list", "post-count"), "the live version has a dead letter")
+    eventually_sync(lambda: sixfold.json("dlq", "list", "post-count"), "the live version has a dead letter")
     post.write("two", FAIL)
     post.release("--canary", "1h", "--no-wait")
     wait_for_canary(post)
     post.add(*KEYS)
-    eventually(lambda: sixfold.run_ok("tail", "post-count.dlq", "--json").count("\n") > 1, "the canary has one too")
+    eventually_sync(
+        lambda: sixfold.run_ok("tail", "post-count.dlq", "--json").count("\n") > 1, "the canary has one too"
+    )
     sixfold.run("rollback", "post")  # unless it has rolled back by itself
-    eventually(lambda: post.describe()["releases"][0]["redriven"], "the dead letters are redriven")
+    eventually_sync(lambda: post.describe()["releases"][0]["redriven"], "the dead letters are redriven")
     assert sorted(result["total"] for result in post.read_results(48)) == [1] * 24 + [2] * 24
     assert len(sixfold.json("dlq", "list", "post-count")) == 1
 
@@ -285,13 +289,15 @@ def test_a_cancelled_run_is_undone_and_a_terminated_one_does_not_block_its_appli
     farm.release()
     farm.write("two")
     sixfold.run_ok("runs", "cancel", "serverless.release", farm.release("--canary", "1h", "--no-wait")["id"])
-    eventually(lambda: farm.describe()["releases"][0]["finished_at_ms"], "the release ends")
+    eventually_sync(lambda: farm.describe()["releases"][0]["finished_at_ms"], "the release ends")
     assert (farm.describe()["releases"][0]["reason"], get_live(farm)) == ("its run was cancelled", (1, None))
 
     started = farm.release("--canary", "1h", "--no-wait")
     wait_for_canary(farm)
     sixfold.run_ok("runs", "cancel", "--force", "serverless.release", started["id"])
-    eventually(lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end")
+    eventually_sync(
+        lambda: sixfold.json("runs", "show", "serverless.release", started["id"])["status"] != "running", "end"
+    )
     assert farm.call("rollback", "farm")["state"] == "released"
     assert get_live(farm) == (1, None)
 

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.serverless import systems
 from tests.serverless.systems import Project
 from tests.support import brokers, leftovers
+from tests.support.waiting import eventually_sync
 
 KEYS = [f"key-{number}" for number in range(12)]
 
@@ -36,7 +37,7 @@ def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
                 os.kill(pid, signal.SIGKILL)
         return not pids
 
-    eventually(kill_all, "all processes are dead")
+    eventually_sync(kill_all, "all processes are dead")
     systems.start(sixfold, bus_url=bus_url)
 
 
@@ -53,7 +54,7 @@ def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
         def crash_in(*states: str) -> None:
             """Kills the system when the last release has one of `states`."""
             nonlocal rounds
-            eventually(lambda: shop.describe()["releases"][0]["state"] in states, f"the release is {states[0]}")
+            eventually_sync(lambda: shop.describe()["releases"][0]["state"] in states, f"the release is {states[0]}")
             crash_and_restart(sixfold, bus_url)
             shop.add(*KEYS)
             rounds += 1
@@ -65,13 +66,13 @@ def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
         crash_in("canary")
         shop.call("promote", "shop", "--no-wait")
         crash_in("shifting", "released")
-        eventually(lambda: shop.describe()["releases"][0]["state"] == "released", "the release ends")
+        eventually_sync(lambda: shop.describe()["releases"][0]["state"] == "released", "the release ends")
 
         shop.write("three", 'raise PermanentError("a defect")')
         shop.release("--canary", "1h", "--no-wait")
         crash_in("canary")
         crash_in("rolling_back", "rolled_back")
-        eventually(lambda: shop.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
+        eventually_sync(lambda: shop.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
 
         results = shop.read_results(rounds * len(KEYS))
         for key in KEYS:

@@ -17,6 +17,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tests.support.waiting import eventually
 
 from sixfold import Context, Event, Retry, Run, TemporaryError, Tumbling, function, key_by, pause, step, workflow
 from sixfold import clock as clocks
@@ -413,11 +414,10 @@ def test_sleeping_functions_finish_each_job_once_and_on_time(simulate: Callable[
 
 
 async def wait_for_sleep(system: System, name: str) -> None:
-    for _ in range(WAIT_S):
-        if name not in await system.list_awake():
-            return
-        await asyncio.sleep(1)
-    pytest.fail(f"{name} stays awake")
+    async def is_asleep() -> bool:
+        return name not in await system.list_awake()
+
+    await eventually(is_asleep, f"{name} sleeps", WAIT_S - 1, every_s=1)
 
 
 def test_sleeping_functions_are_shown_as_such_and_sleep_through_restarts(simulate: Callable[..., None]) -> None:

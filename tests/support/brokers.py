@@ -16,6 +16,7 @@ from typing import Any
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.protocol.admin import DeleteGroupsRequest
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold.bus.kafka import aiokafka_internals
 from sixfold.testing.containers import KAFKA_IMAGE, KafkaContainer
@@ -84,7 +85,7 @@ def check_engine() -> None:
 
     client: Any = None
     try:
-        client = docker.from_env(timeout=60)
+        client = docker.from_env(timeout=HANG_TIMEOUT_S)
         client.ping()
         try:
             client.images.get(image())
@@ -105,7 +106,7 @@ def _reach(address: str) -> None:
             with socket.socket(socket.AF_UNIX) as probe:
                 probe.connect(url.path)
         elif url.scheme == "tcp":
-            socket.create_connection((url.hostname or "", url.port or 2375), timeout=5).close()
+            socket.create_connection((url.hostname or "", url.port or 2375), timeout=5 * TIMEOUT_FACTOR).close()
     except OSError as error:
         raise NoEngineError(f"no container engine responds at {address}: {error}") from error
 
@@ -142,7 +143,7 @@ def local_directory(brokers: int = 1) -> Iterator[tuple[str, Path]]:
 
 def destroy(directory: Path) -> None:
     """Kill the brokers of `directory`, whose data is deleted anyway."""
-    subprocess.run([LOCAL, "kill", directory], capture_output=True, timeout=60)
+    subprocess.run([LOCAL, "kill", directory], capture_output=True, timeout=HANG_TIMEOUT_S)
     shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -163,12 +164,12 @@ def start_local(directory: Path, brokers: int = 1, *, settings: str = "") -> str
 
 
 def kill_local(directory: Path, node: int = 1) -> None:
-    subprocess.run([LOCAL, "kill", directory, str(node)], check=True, capture_output=True, timeout=60)
+    subprocess.run([LOCAL, "kill", directory, str(node)], check=True, capture_output=True, timeout=HANG_TIMEOUT_S)
 
 
 def stop_local(directory: Path, node: int) -> None:
     """Stop one broker gracefully, so that other brokers take over its partitions first."""
-    subprocess.run([LOCAL, "stop", directory, str(node)], check=True, capture_output=True, timeout=60)
+    subprocess.run([LOCAL, "stop", directory, str(node)], check=True, capture_output=True, timeout=HANG_TIMEOUT_S)
 
 
 def free_port() -> int:

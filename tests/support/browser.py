@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
 _OPTIONS = (
@@ -171,7 +172,7 @@ async def open_browser(directory: Path) -> AsyncIterator[Browser]:
     finally:
         writer.close()  # Chromium ends with its pipe
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(child.wait(), 10)
+            await asyncio.wait_for(child.wait(), 10 * TIMEOUT_FACTOR)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(child.pid, signal.SIGKILL)
         await child.wait()

@@ -15,7 +15,7 @@ from typing import Any
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import NewTopic
 from tests.support import brokers, waiting
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 _APP = """
 from sixfold import Context, Event, function
@@ -106,5 +106,5 @@ async def read_totals(client_options: Mapping[str, Any], topic: str, count: int)
     consumer = AIOKafkaConsumer(
         f"{topic}.paid", auto_offset_reset="earliest", isolation_level="read_committed", **client_options
     )
-    async with consumer, asyncio.timeout(waiting.DEADLINE_S * TIMEOUT_FACTOR):
+    async with consumer, asyncio.timeout(HANG_TIMEOUT_S):
         return [json.loads((await consumer.getone()).value)["total"] for _ in range(count)]

@@ -13,6 +13,7 @@ from typing import Any
 
 import httpx
 from tests.support import waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.dashboard import tokens
 
@@ -78,7 +79,7 @@ class Pod:
 
 def _open_client(url: str, token: str) -> httpx.AsyncClient:
     headers = {"Authorization": f"Bearer {token}"} if token else {}
-    return httpx.AsyncClient(base_url=url, headers=headers, verify=False, trust_env=False, timeout=START_S)
+    return httpx.AsyncClient(base_url=url, headers=headers, verify=False, trust_env=False, timeout=HANG_TIMEOUT_S)
 
 
 @contextlib.contextmanager
@@ -93,7 +94,7 @@ def start(command: Sequence[str], environment: Mapping[str, str], log: Path, cwd
         finally:
             process.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(START_S)
+                process.wait(HANG_TIMEOUT_S)
             process.kill()
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from tests.support import brokers
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 _USER = ("--entity-type", "users", "--entity-name", "ANONYMOUS")
 _UNLIMITED = {"producer_byte_rate": 10**12, "consumer_byte_rate": 10**12, "request_percentage": 10**6}
@@ -20,7 +21,7 @@ def set_quotas(bootstrap: str, **quotas: float) -> None:
     """Sets the quotas that all clients without a login share, and lifts the others."""
     entries = ",".join(f"{name}={value}" for name, value in (_UNLIMITED | quotas).items())
     command = ["tool", "kafka.admin.ConfigCommand", "--bootstrap-server", bootstrap, "--alter", "--add-config", entries]
-    subprocess.run([brokers.LOCAL, *command, *_USER], check=True, capture_output=True, timeout=120)
+    subprocess.run([brokers.LOCAL, *command, *_USER], check=True, capture_output=True, timeout=2 * HANG_TIMEOUT_S)
 
 
 class Broker(NamedTuple):

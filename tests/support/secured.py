@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support import authorities, brokers
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 ADMIN = "admin"
 PASSWORD = "admin-secret"
@@ -72,7 +73,7 @@ class SecuredBroker(NamedTuple):
         args = shlex.split(command)
         assert args[0] == "kafka-acls.sh"
         tool = [str(brokers.LOCAL), "tool", "org.apache.kafka.tools.AclCommand", *args[1:]]
-        result = subprocess.run(tool, check=False, capture_output=True, text=True, timeout=100)
+        result = subprocess.run(tool, check=False, capture_output=True, text=True, timeout=2 * HANG_TIMEOUT_S)
         assert result.returncode == 0, result.stdout + result.stderr
         assert "Adding ACLs" in result.stdout, result.stdout + result.stderr
 

@@ -9,6 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import errors
@@ -72,4 +73,4 @@ class ProcessTree:
         assert self._up is not None
         with contextlib.suppress(ProcessLookupError):
             self._up.send_signal(signal.SIGTERM)
-        return await asyncio.wait_for(self._up.wait(), 60)
+        return await asyncio.wait_for(self._up.wait(), HANG_TIMEOUT_S)

@@ -1,10 +1,11 @@
-"""Waits for conditions with a deadline."""
+"""Waits for conditions with a deadline: `eventually` in async tests, `eventually_sync` in plain ones."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import inspect
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar, overload
 
@@ -12,12 +13,15 @@ from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
-from sixfold.testing import Harness
+from sixfold.testing import Harness, simulation
 from sixfold_events import Event
 
 T = TypeVar("T")
 DEADLINE_S = 30.0
 POLL_S = 0.02
+SYNC_DEADLINE_S = 100.0
+SYNC_POLL_S = 0.1
+"""Plain tests wait for other processes, and each check is a command or a request."""
 CLOCK = clocks.SystemClock()
 
 
@@ -32,9 +36,13 @@ async def eventually(
 async def eventually(
     check: Callable[[], Any], description: str, deadline_s: float = DEADLINE_S, *, every_s: float = POLL_S
 ) -> Any:
-    """First true result of `check`. Fails with `description` and the last result after the deadline."""
+    """Returns the first true result of `check`. Fails with `description` and the last result after the deadline.
+
+    The deadline is multiplied by `TIMEOUT_FACTOR`, except on virtual time.
+    """
     loop = asyncio.get_running_loop()
-    deadline_s *= TIMEOUT_FACTOR
+    if simulation.get_loop() is None:
+        deadline_s *= TIMEOUT_FACTOR
     deadline = loop.time() + deadline_s
     while True:
         result = check()
@@ -43,8 +51,25 @@ async def eventually(
         if result:
             return result
         if loop.time() >= deadline:
-            raise AssertionError(f"not in {deadline_s:g} s: {description}; last result: {result!r}")
+            raise _deadline_error(description, deadline_s, result)
         await asyncio.sleep(every_s)
+
+
+def eventually_sync(
+    check: Callable[[], T], description: str, deadline_s: float = SYNC_DEADLINE_S, *, every_s: float = SYNC_POLL_S
+) -> T:
+    """Like `eventually`, but blocks the thread."""
+    deadline_s *= TIMEOUT_FACTOR
+    deadline = CLOCK.monotonic() + deadline_s
+    while not (result := check()):
+        if CLOCK.monotonic() >= deadline:
+            raise _deadline_error(description, deadline_s, result)
+        time.sleep(every_s)
+    return result
+
+
+def _deadline_error(description: str, deadline_s: float, result: object) -> AssertionError:
+    return AssertionError(f"not in {deadline_s:g} s: {description}; last result: {result!r}")
 
 
 async def wait_until_equal(

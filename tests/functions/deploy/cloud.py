@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import http.server
@@ -13,14 +12,14 @@ import uuid
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION, Account
 from tests.functions.deploy.local_system import System, hooks, running_system
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
 from sixfold.files.content_store import Owner
@@ -28,7 +27,6 @@ from sixfold_functions.deploy import model, owners, settings
 from sixfold_functions.deploy.revision import sources
 from sixfold_functions.iam.capability import capability as identity
 
-T = TypeVar("T")
 Json = dict[str, Any]
 SAMPLE = {"revisionType": "S3", "s3Location": {"bucket": "samples", "key": "app.zip", "bundleType": "zip"}}
 
@@ -118,11 +116,7 @@ class Cloud:
             assert info["status"] in statuses or info["status"] not in model.ENDED, info["deploymentStatusMessages"]
             return info if info["status"] in statuses else {}
 
-        return self.wait_until(poll, f"{deployment_id} is {' or '.join(statuses)}")
-
-    def wait_until(self, check: Callable[[], T], description: str) -> T:
-        outcome: T = self.loop.call(eventually, lambda: asyncio.to_thread(check), description, 60.0)
-        return outcome
+        return eventually_sync(poll, f"{deployment_id} is {' or '.join(statuses)}")
 
 
 class _Store(http.server.BaseHTTPRequestHandler):

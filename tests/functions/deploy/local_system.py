@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import httpx
 import uvicorn
 from tests.functions.kms.local_system import with_short_window
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials
@@ -97,7 +98,7 @@ class System:
         """A client that shows an instance's credential. The instance joins `fleet` with its first poll."""
         token = credentials.read_token(registration.ensure_credential(self.data_dir, instance, fleet))
         headers = {"Authorization": f"Bearer {token}"}
-        return httpx.AsyncClient(base_url=self.url, trust_env=False, headers=headers, timeout=40)
+        return httpx.AsyncClient(base_url=self.url, trust_env=False, headers=headers, timeout=HANG_TIMEOUT_S)
 
     def directory(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance

@@ -15,6 +15,8 @@ from tests import conftest
 from tests.clients.cases import REGION
 from tests.functions.deploy.cloud import Cloud, rejection, unique
 from tests.runtime.cli.commands import Sixfold
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold_events.types.deploy import AlarmCheckRequested
 from sixfold_functions.deploy import alarms, handlers
@@ -39,10 +41,11 @@ def prometheus(cloud: Cloud, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         try:
             listening = re.compile(r'"Listening on".* address=(127\.0\.0\.1:[1-9]\d*)')
             url = (
-                "http://"
-                + cloud.wait_until(lambda: listening.findall((directory / "log").read_text()), "it listens")[0]
+                "http://" + eventually_sync(lambda: listening.findall((directory / "log").read_text()), "it listens")[0]
             )
-            cloud.wait_until(lambda: httpx.get(f"{url}/-/ready", trust_env=False, timeout=60).is_success, "it is ready")
+            eventually_sync(
+                lambda: httpx.get(f"{url}/-/ready", trust_env=False, timeout=HANG_TIMEOUT_S).is_success, "it is ready"
+            )
             yield url
         finally:
             process.kill()

@@ -20,7 +20,8 @@ from tests.functions.deploy.local_system import hooks
 from tests.functions.deploy.test_balancer import ADDRESSES, running_site
 from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
-from tests.support.waiting import wait_for_next_ms
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync, wait_for_next_ms
 
 from sixfold import credentials
 from sixfold.gateway.aws import service as models
@@ -268,9 +269,9 @@ def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_depl
         r'^sixfold_deployment_instances\{status="InProgress"\} [1-9]',
         rf'^sixfold_deployment_duration_seconds\{{.*"{names["deploymentGroupName"]}".*\}} [0-9]',
     )
-    with httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=60) as http:
+    with httpx.Client(headers={"Authorization": f"Bearer {token}"}, trust_env=False, timeout=HANG_TIMEOUT_S) as http:
         for line in expected:
-            cloud.wait_until(lambda: re.search(line, http.get(f"{cloud.system.url}/metrics").text, re.MULTILINE), line)  # noqa: B023
+            eventually_sync(lambda: re.search(line, http.get(f"{cloud.system.url}/metrics").text, re.MULTILINE), line)  # noqa: B023
     cloud.api.delete_application(applicationName=names["applicationName"])
     for deployment_id in (running, urgent):
         assert "group was deleted" in cloud.wait_for_status(deployment_id, "Stopped")["deploymentStatusMessages"][0]
@@ -361,7 +362,7 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
     api.continue_deployment(**deployment, deploymentWaitType="TERMINATION_WAIT")
     api.get_waiter("deployment_successful").wait(**deployment, WaiterConfig={"Delay": 0.1, "MaxAttempts": 1000})
     fleets = [{"name": green}]
-    cloud.wait_until(
+    eventually_sync(
         lambda: api.get_deployment_group(**names)["deploymentGroupInfo"]["autoScalingGroups"] == fleets, green
     )
 

@@ -25,6 +25,7 @@ from tests.functions.deploy.local_system import System, hooks, running_system, w
 from tests.functions.kms.local_system import ShiftedClock, read_all
 from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials as tokens
@@ -128,7 +129,7 @@ async def test_only_a_running_deployments_own_token_opens_the_endpoint(system: S
     )
     assert len(token) == 43
     assert token not in "".join(environment.values()), "who prints the environment tells no secret"
-    async with httpx.AsyncClient(trust_env=False, timeout=30) as http:
+    async with httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S) as http:
         response = await http.get(uri, headers={"Authorization": token})
         assert set(response.json()) == {"AccessKeyId", "SecretAccessKey", "Token", "Expiration", "RoleArn"}
         assert response.json()["RoleArn"].endswith(":role/lonely")
@@ -175,7 +176,7 @@ async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_
     directory.mkdir()
     async with (
         credentials_endpoint.serve_credentials(directory, Connection(settings), clock) as endpoint,
-        httpx.AsyncClient(trust_env=False, timeout=30) as http,
+        httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S) as http,
     ):
         environment = endpoint.build_environment(None)
         headers = {"Authorization": read_token(environment)}

@@ -21,6 +21,7 @@ import pytest
 from tests.conftest import missing
 from tests.functions.deploy.local_system import System, build_request, hooks, write_files
 from tests.support import programs
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import platform
@@ -91,7 +92,7 @@ class Machine:
     async def get(self, name: str) -> str | int:
         """The text that nginx serves, or the status of its error."""
         transport = httpx.AsyncHTTPTransport(uds=str(self.path("/run/web.sock")))
-        async with httpx.AsyncClient(transport=transport, timeout=60) as browser:
+        async with httpx.AsyncClient(transport=transport, timeout=HANG_TIMEOUT_S) as browser:
             response = await browser.get(f"http://web/{name}")
         return response.text if response.is_success else response.status_code
 

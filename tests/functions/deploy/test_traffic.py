@@ -21,7 +21,7 @@ import pytest_asyncio
 from tests.functions.deploy.local_system import hooks, write_files
 from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 from tests.support.tree import ProcessTree
 from tests.support.waiting import eventually
 
@@ -157,7 +157,7 @@ class Site:
             assert not leftovers.find_processes(self.tree.data_dir / "deploy" / "instances" / name)
 
     async def count_responses(self, count: int = 20, header: str = "Revision") -> Counter[str]:
-        async with httpx.AsyncClient(trust_env=False, timeout=60) as http:
+        async with httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S) as http:
             return Counter([(await http.get(self.url)).raise_for_status().headers[header] for _ in range(count)])
 
     @contextlib.asynccontextmanager
@@ -166,7 +166,9 @@ class Site:
         revisions, stopping = Counter[str](), asyncio.Event()
 
         async def send_requests(connection: str) -> None:
-            async with httpx.AsyncClient(trust_env=False, timeout=60, headers={"Connection": connection}) as http:
+            async with httpx.AsyncClient(
+                trust_env=False, timeout=HANG_TIMEOUT_S, headers={"Connection": connection}
+            ) as http:
                 while not stopping.is_set():
                     revisions[(await http.get(self.url)).raise_for_status().headers["Revision"]] += 1
 

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from tests.functions.deploy.local_system import System, hooks, running_system
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials
@@ -151,7 +152,7 @@ async def test_downloads_take_turns(
     operator = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(tmp_path))}"}
     async with (
         running_system(tmp_path) as own,
-        httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=60) as client,
+        httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=HANG_TIMEOUT_S) as client,
     ):
         artifact = await own.process.objects.put(build_deployment_owner("d1"), random.Random(1).randbytes(32 << 20))
 

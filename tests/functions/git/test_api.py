@@ -15,7 +15,7 @@ from tests.clients import aws_cli
 from tests.functions.deploy.cloud import Json, rejection, unique
 from tests.functions.git.cloud import Cloud
 from tests.support.pages import ROOT, Page
-from tests.support.waiting import collect
+from tests.support.waiting import collect, eventually_sync
 
 from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.gateway.aws import service as models
@@ -377,7 +377,7 @@ def test_triggers_deliver_their_changes_to_destinations_that_the_caller_may_use(
         [{"ref": "refs/heads/side", "commit": side, "deleted": True}],
         [{"ref": "refs/heads/main", "commit": second_commit}],
     ]
-    [record] = cloud.wait_until(read_invocations, "the handler is invoked")
+    [record] = eventually_sync(read_invocations, "the handler is invoked")
     assert (records[0]["customData"], record["codecommit"]) == ("note", records[-1]["codecommit"])
     expected_fields = {
         "eventSource": "aws:codecommit",

@@ -22,6 +22,8 @@ from tests.functions.deploy.cloud import Json, rejection, unique
 from tests.functions.git.cloud import Cloud, running_cloud
 from tests.functions.git.git_client import GitFailedError, create_user_git
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 from typer.testing import CliRunner
 
 from sixfold import credentials
@@ -59,7 +61,7 @@ class User:
     def http(self, method: str, path: str, body: object = None) -> httpx.Response:
         url = f"{self.cloud.system.url}/git/{path}"
         return httpx.request(
-            method, url, json=body, auth=Signature(*self.key), trust_env=False, timeout=120, verify=False
+            method, url, json=body, auth=Signature(*self.key), trust_env=False, timeout=2 * HANG_TIMEOUT_S, verify=False
         )
 
     def put(self, name: str, branch: str, path: str, text: str = "x") -> str:
@@ -128,7 +130,7 @@ class Pull:
             different = list({repr(event): event for event in events}.values())
             return different if len(different) >= count else []
 
-        return self.cloud.wait_until(read_changes, f"{count} events of the pull request")
+        return eventually_sync(read_changes, f"{count} events of the pull request")
 
 
 @pytest.fixture

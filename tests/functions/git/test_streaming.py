@@ -15,6 +15,7 @@ import pytest
 from tests.functions.git import local_server
 from tests.functions.git.git_client import Git, GitFailedError
 from tests.support import leftovers
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials
@@ -93,7 +94,9 @@ async def test_a_request_that_is_not_valid_or_too_large_is_rejected(data_dir: Pa
     settings = GitSettings(fetch_request_bytes_max=MIB)
     async with (
         local_server.serve_git(data_dir, bus, settings=settings) as url,
-        httpx.AsyncClient(base_url=url, auth=("sixfold", read_token(data_dir)), timeout=30, trust_env=False) as http,
+        httpx.AsyncClient(
+            base_url=url, auth=("sixfold", read_token(data_dir)), timeout=HANG_TIMEOUT_S, trust_env=False
+        ) as http,
     ):
         for service, body, headers, status, reason in (
             ("upload", bomb, {**PACKED, "Git-Protocol": "version=2"}, 413, "larger than"),
@@ -117,7 +120,7 @@ async def test_a_client_that_stops_gets_a_timeout(
     async with local_server.serve_git(data_dir, bus, settings=GitSettings(idle_timeout_s=0.2)) as url:
         reader, writer = await connect(url)
         writer.write(build_request_head(data_dir, "git-receive-pack", length) + b"0000")
-        assert (await asyncio.wait_for(reader.read(1000), 30)).startswith(b"HTTP/1.1 408")
+        assert (await asyncio.wait_for(reader.read(1000), HANG_TIMEOUT_S)).startswith(b"HTTP/1.1 408")
         writer.close()
         assert find_git_pids(web) == []
 

@@ -19,6 +19,7 @@ from botocore.credentials import Credentials as Signer
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, System
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import credentials as files
 from sixfold_functions.iam import development_issuer
@@ -155,7 +156,7 @@ def presigned(client: Any, method: str = "GET", operation: str = "get_caller_ide
 
 async def send(url: str, method: str = "GET", **options: Any) -> tuple[int, str]:
     """The status of the response, and the caller's ARN or the error's code and message in it."""
-    async with httpx.AsyncClient(trust_env=False, timeout=30, verify=NO_CERTIFICATES) as http:
+    async with httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S, verify=NO_CERTIFICATES) as http:
         response = await http.request(method, url, **options)
     assert response.headers["content-type"].startswith("text/xml"), response.text
     return response.status_code, " ".join(re.findall(r"<(?:Arn|Code|Message)>(.*?)</", response.text))

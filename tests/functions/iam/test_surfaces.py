@@ -26,6 +26,7 @@ from tests.functions.deploy.cloud import SAMPLE, Json, policy
 from tests.functions.git.cloud import running_cloud
 from tests.functions.pipeline.cloud import Cloud, action, stage
 from tests.runtime.cli.commands import Sixfold
+from tests.support.timeouts import HANG_TIMEOUT_S
 from typer.testing import CliRunner
 
 from sixfold.cli.main import app
@@ -323,7 +324,7 @@ def test_all_surfaces_give_the_same_verdicts_and_audit_records(cloud: Cloud, arn
     cases = [*conditions, *forms] if scope == "all" else [*conditions[:2], *forms[:2]]
     faults, denials = [], collections.Counter[tuple[str, str, bool]]()
     with (
-        httpx.Client(base_url=user.url, trust_env=False, timeout=120) as http,
+        httpx.Client(base_url=user.url, trust_env=False, timeout=2 * HANG_TIMEOUT_S) as http,
         open_ssh_surfaces(user, repository, http) as ssh_surfaces,
     ):
         surfaces = [*list_api_surfaces(user, arns), *list_http_surfaces(user, repository, http), *ssh_surfaces]

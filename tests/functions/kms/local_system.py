@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import httpx
 import uvicorn
 from tests.support import buses, naming
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import Batch, credentials
@@ -102,7 +103,7 @@ class System:
             token = credentials.read_token(self.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
             headers["Authorization"] = f"Bearer {token}"
         return httpx.AsyncClient(
-            base_url=self.url, headers=headers, trust_env=False, timeout=30, verify=NO_CERTIFICATES
+            base_url=self.url, headers=headers, trust_env=False, timeout=HANG_TIMEOUT_S, verify=NO_CERTIFICATES
         )
 
     async def create_issuer(self) -> None:

@@ -15,6 +15,7 @@ import pytest
 from tests.functions.kms.local_system import ShiftedClock, System, read_all, run_workers, running_system
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function
@@ -224,7 +225,7 @@ async def test_every_publisher_encrypts_and_a_replay_gives_the_same_output(tmp_p
             assert posted.status_code == 200, posted.text
         async with App("payments", functions).client(data_dir=system.data_dir) as client:
             await client.publish(requested(payment_id="p-5", card=f"{CARD_PREFIX}0005"))
-            reply = await client.request(CardChecked(number="1", card=f"{CARD_PREFIX}0006"), timeout_s=20)
+            reply = await client.request(CardChecked(number="1", card=f"{CARD_PREFIX}0006"), timeout_s=HANG_TIMEOUT_S)
             assert reply == CardKnown(number="1", owner=f"Ada, {CARD_PREFIX}0006")
 
         payments: list[Any] = [

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 import pytest
 from tests.conftest import missing
+from tests.support.timeouts import HANG_TIMEOUT_S
 from typer.testing import CliRunner, Result
 
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
@@ -185,7 +186,9 @@ def check_proof(files: Files, proof: str) -> tuple[Result, subprocess.CompletedP
 def node(*args: str) -> subprocess.CompletedProcess[str]:
     """The verifier in another language."""
     try:
-        return subprocess.run(["node", str(VERIFIER), *args], capture_output=True, text=True, timeout=30, check=False)
+        return subprocess.run(
+            ["node", str(VERIFIER), *args], capture_output=True, text=True, timeout=HANG_TIMEOUT_S, check=False
+        )
     except FileNotFoundError:
         missing("node is missing; install the package nodejs")
 

@@ -18,7 +18,8 @@ from typing import Any
 
 import pymysql
 from tests.runtime.cli import commands
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus, platform
 from sixfold.catalog import load_catalog
@@ -26,7 +27,6 @@ from sixfold.process import Process
 from sixfold_functions.mysql import accounts, engine, keys, topics
 from sixfold_functions.mysql.cli import creation
 
-DEADLINE_S = 60.0 * TIMEOUT_FACTOR
 WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 
 
@@ -54,7 +54,7 @@ class Database:
             user=access["user"],
             password=Path(access["password_file"]).read_text(),
             database=access["schema"],
-            **{"autocommit": True, "read_timeout": DEADLINE_S, **options},
+            **{"autocommit": True, "read_timeout": HANG_TIMEOUT_S, **options},
         )
 
     def connect_as_operator(self, server: str) -> pymysql.Connection[Any]:
@@ -103,7 +103,7 @@ class Database:
                 )
             return False
 
-        commands.eventually(is_synced, f"all servers of {self.name} are level")
+        eventually_sync(is_synced, f"all servers of {self.name} are level")
         return servers
 
     def primary(self) -> dict[str, Any]:
@@ -133,7 +133,7 @@ def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
 def start(sixfold: commands.Sixfold, *args: str) -> None:
     """Starts a system with what databases need. `args` are further options of `sixfold up`."""
     without = [arg for name in ("storage", "writer", "backup") for arg in ("--without", f"volume.{name}")]
-    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "mysql", *without, *args, timeout_s=DEADLINE_S)
+    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "mysql", *without, *args)
     assert started.returncode == 0, started.stderr
 
 
@@ -145,7 +145,7 @@ def system(directory: Path, *args: str) -> Iterator[commands.Sixfold]:
         start(sixfold, *args)
         yield sixfold
     finally:
-        sixfold.spawn("down", timeout_s=DEADLINE_S)
+        sixfold.spawn("down")
         sixfold.kill()
 
 
@@ -179,7 +179,7 @@ def writing(
 
     def wait_for_commits() -> None:
         count = len(acknowledged) + 50
-        commands.eventually(lambda: len(acknowledged) > count, "commits go on")
+        eventually_sync(lambda: len(acknowledged) > count, "commits go on")
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
         clients = [pool.submit(write) for _ in range(4)]

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
+from tests.support.waiting import eventually_sync
 
 from sixfold import clock
 from sixfold.bus import open_bus
@@ -48,7 +49,9 @@ def take_snapshot(database: Database) -> dict[str, Any]:
     """Runs a check. Returns the newest snapshot, which must have the last transaction."""
     database.wait_until_synced()  # a comparison of the servers commits too
     last = database.run("SELECT @@gtid_binlog_pos")[0][0]
-    eventually(lambda: database.sixfold.json("mysql", "snapshot", database.name)["check"]["gtid"] == last, "checked")
+    eventually_sync(
+        lambda: database.sixfold.json("mysql", "snapshot", database.name)["check"]["gtid"] == last, "checked"
+    )
     newest: dict[str, Any] = database.sixfold.json("mysql", "backups", database.name)["snapshots"][-1]
     assert newest["gtid"] == last
     return newest
@@ -69,7 +72,7 @@ def forget_local_snapshots(sixfold: Sixfold) -> None:
 def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
     def moment() -> str:
         at_ms = clock.now_ms(clock.SystemClock())
-        eventually(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
+        eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
         return clock.format_ms(at_ms)
 
     states = [(insert_order(shop), moment())]  # before the first snapshot
@@ -114,7 +117,7 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
         assert insert_order(shop)[:-1] == rows
         assert len(rows := insert_order(twin)) == 1
         at_ms = clock.now_ms(clock.SystemClock())
-        eventually(lambda: sixfold.json("mysql", "backups", "twin")["latest_ms"] > at_ms, "the backup has the row")
+        eventually_sync(lambda: sixfold.json("mysql", "backups", "twin")["latest_ms"] > at_ms, "the backup has the row")
         names = [process["name"] for process in sixfold.json("status")["processes"] if ".twin" in process["name"]]
         sixfold.run_ok("stop", *names)
         for directory in ("mysql/twin", "volume/mysql-twin"):
@@ -157,7 +160,9 @@ def test_the_service_takes_snapshots_and_thins_them(sixfold: Sixfold, shop: Data
         insert_order(shop)
         shop.wait_until_synced()
         last: str = shop.run("SELECT @@gtid_binlog_pos")[0][0]
-        eventually(lambda: (sixfold.json("mysql", "backups", "shop")["check"] or {}).get("gtid") == last, "a check")
+        eventually_sync(
+            lambda: (sixfold.json("mysql", "backups", "shop")["check"] or {}).get("gtid") == last, "a check"
+        )
         return last
 
     assert sixfold.json("mysql", "retain", "shop", "--snapshot-every-s", "1", "--days", "3")["retention_days"] == 3
@@ -214,7 +219,7 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
             stdout = lost.run("backup", "status", "--json").stdout
             return bool(stdout and json.loads(stdout)["latest_ms"] > at_ms)
 
-        eventually(has_all, "the backup has the last commit")
+        eventually_sync(has_all, "the backup has the last commit")
     shutil.rmtree(lost.data_dir)
     lost.run_ok("restore", store, "--passphrase-file", str(passphrase))
     try:
@@ -223,5 +228,5 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
         assert shop.run(ROWS) == expected
         assert len(insert_order(shop)) == len(expected) + 1
     finally:
-        lost.spawn("down", timeout_s=databases.DEADLINE_S)
+        lost.spawn("down")
         unseal_secrets.drop(lost.data_dir)

@@ -8,11 +8,11 @@ import dataclasses
 import itertools
 import json
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.mysql.databases import DEADLINE_S
+from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold_functions import debian
@@ -119,7 +119,9 @@ class Pair:
 
     async def compare(self, requested_ms: int = 0) -> None:
         async with self.comparing(triggers := Triggers(requested_ms=requested_ms)):
-            await wait_until(lambda: asyncio.sleep(0, not triggers.is_pending and triggers.compared_ms >= requested_ms))
+            await eventually(
+                lambda: not triggers.is_pending and triggers.compared_ms >= requested_ms, "the comparison has ended", 60
+            )
 
     async def read_verdict(self) -> str:
         """The replica's verdict, when it has applied everything."""
@@ -129,7 +131,7 @@ class Pair:
             await self.replica.read_verification(cached=True)
             return (await self.replica.read_applied_gtid()).sequence >= last.sequence
 
-        await wait_until(has_applied)
+        await eventually(has_applied, "the replica has applied everything", 60)
         verification = await self.replica.read_verification()
         assert await self.replica.read_verification(cached=True) == verification
         return verification.verdict
@@ -143,12 +145,6 @@ class Pair:
         )
         await self.compare()
         assert await self.read_verdict() == VERIFIED
-
-
-async def wait_until(condition: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not await condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
 
 
 @pytest.fixture(scope="module")
@@ -328,7 +324,7 @@ async def test_only_a_requested_comparison_reads_a_large_table_without_key(
     await pair.run("UPDATE sixfold.verification SET compared_ms = 1")
     monkeypatch.setattr(comparison, "KEYLESS_ROWS_MAX", 10)
     async with pair.comparing(triggers := Triggers()):
-        await wait_until(lambda: asyncio.sleep(0, triggers.compared_ms > 1))
+        await eventually(lambda: triggers.compared_ms > 1, "the comparison has ended", 60)
     assert await pair.read_verdict() == VERIFIED
     await pair.compare(triggers.compared_ms + 1)
     assert await pair.read_verdict() == DIFFERENT
@@ -340,10 +336,14 @@ async def test_after_a_restart_a_gap_does_not_reach_back_to_earlier_ddl(
 ) -> None:
     monkeypatch.setattr(comparison, "CHECKPOINT_S", 0)
     async with pair.comparing(triggers := Triggers()):
-        await wait_until(lambda: asyncio.sleep(0, not triggers.is_pending))
+        await eventually(lambda: not triggers.is_pending, "the comparison has ended", 60)
         triggers.sequence = 1000  # commits without DDL
         # A slow disk delays the checkpoint, also with CHECKPOINT_S = 0.
-        await wait_until(lambda: asyncio.sleep(0, json.loads(pair.primary._checkpoint.read_text())["sequence"] == 1000))
+        await eventually(
+            lambda: json.loads(pair.primary._checkpoint.read_text())["sequence"] == 1000,
+            "the checkpoint is written",
+            60,
+        )
     await pair.run("ALTER TABLE t ADD c UUID DEFAULT UUID()")
     await pair.primary.prepare_comparisons("a", START, is_verified=True)
     await pair.compare()

@@ -18,9 +18,10 @@ import pymysql
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import WAITING, Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support import brokers
 from tests.support.pages import ROOT, Page
+from tests.support.waiting import eventually_sync
 
 from sixfold.bus import open_bus
 from sixfold.bus.base import TopicPartition
@@ -72,7 +73,7 @@ def without_quorum(shop: Database, statement: str) -> Iterator[concurrent.future
         shop.sixfold.run_ok("stop", *THREE_NODES)
         try:
             commit: concurrent.futures.Future[object] = pool.submit(shop.run, statement)
-            eventually(lambda: shop.run(WAITING), "the commit waits")
+            eventually_sync(lambda: shop.run(WAITING), "the commit waits")
             yield commit
         finally:
             shop.sixfold.run_ok("start", *THREE_NODES)
@@ -253,8 +254,8 @@ def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
         shop.signal(process, signal.SIGSTOP)  # its MariaDB runs on
         try:
             commit = pool.submit(shop.run, statement.format(table), port=former["port"])
-            eventually(lambda: shop.run(WAITING, port=former["port"]), "the commit waits")
-            eventually(
+            eventually_sync(lambda: shop.run(WAITING, port=former["port"]), "the commit waits")
+            eventually_sync(
                 lambda: shop.sixfold.json("mysql", "status")["primary"] not in ("", former["server"]), "failover"
             )
             shop.run(f"INSERT INTO {table} (id) VALUES (2)")

@@ -29,6 +29,8 @@ from tests.functions.mysql.databases import Database
 from tests.runtime.cli import commands
 from tests.support import archives, brokers, trixie
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
 from sixfold.files import system_file
@@ -252,7 +254,7 @@ def test_the_commands_for_users_in_the_documentation_work(shop: Database) -> Non
 
 
 def fetch_sakila(directory: Path) -> None:
-    with urllib.request.urlopen(f"{trixie.find_mirror()}/{SAKILA_PATH}", timeout=60) as response:
+    with urllib.request.urlopen(f"{trixie.find_mirror()}/{SAKILA_PATH}", timeout=HANG_TIMEOUT_S) as response:
         content = response.read()
     assert hashlib.sha256(content).hexdigest() == SAKILA_SHA256
     (directory / "source.tar.gz").write_bytes(content)
@@ -327,7 +329,7 @@ def test_sakila_is_imported_from_mysql_8(shop: Database, sakila: bytes, tmp_path
     subprocess.run([*server, "--initialize-insecure"], check=True)
     with subprocess.Popen([*server, "--skip-networking", f"--socket={socket}"]) as mysqld:
         try:
-            commands.eventually(socket.exists, "MySQL listens")
+            eventually_sync(socket.exists, "MySQL listens")
             subprocess.run([home / "bin/mysql", *login], input=sakila, check=True)
             dump = subprocess.check_output([home / "bin/mysqldump", *login, "--routines", "--databases", "sakila"])
             expected = describe_sakila(pymysql.connect(unix_socket=str(socket), user="root"))
@@ -408,5 +410,5 @@ def test_the_commands_work_without_the_files_of_the_database(
         password = Path(remote.json(*mysql, "rotate")["password_file"]).read_text()
         remote.run_ok(*mysql, "import", "-", "--schema", "billing", text="CREATE TABLE t SELECT 7 n;")
         assert run_as(shop, "ann", Path(login["password_file"]).read_text(), "SELECT n FROM billing.t") == [(7,)]
-        commands.eventually(lambda: Path(shop.access["password_file"]).read_text() == password, "the files follow")
+        eventually_sync(lambda: Path(shop.access["password_file"]).read_text() == password, "the files follow")
         assert shop.run("SELECT n FROM billing.t") == [(7,)]

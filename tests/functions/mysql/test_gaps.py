@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
+from tests.support.waiting import eventually_sync
 
 from sixfold import clock
 from sixfold_events.types.mysql import DatabaseGapFound
@@ -106,7 +107,7 @@ def open_gap(database: Database, row_id: int | str = "DEFAULT") -> list[tuple[An
 
 def mark_time() -> str:
     at_ms = clock.now_ms(clock.SystemClock())
-    eventually(lambda: clock.now_ms(clock.SystemClock()) > at_ms + 1, "the clock goes on")
+    eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms + 1, "the clock goes on")
     return clock.format_ms(at_ms)
 
 
@@ -134,7 +135,7 @@ def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfo
     with databases.writing(shop.connect, "orders", acknowledged, pause_s=0.02):
         open_gap(shop, row_id=2)  # the next automatic id may be one that a writer is about to insert
         inside = mark_time()
-        eventually(lambda: len(sixfold.json("mysql", "backups", "shop")["restorable"]) == 2, "the gap closes")
+        eventually_sync(lambda: len(sixfold.json("mysql", "backups", "shop")["restorable"]) == 2, "the gap closes")
     servers = shop.wait_until_synced().values()
     assert len({tuple(shop.run(ROWS, port=server["port"])) for server in servers}) == 1
 
@@ -195,7 +196,7 @@ def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfol
     message = " ".join(sixfold.run_failing("mysql", "up", "lone", code=1).split())
     assert "sixfold mysql restore NEW --from lone --to" in message
     good_ms = sixfold.json("mysql", "backups", "lone")["open_gap"]["good_ms"]
-    eventually(lambda: sixfold.json("mysql", "backups", "lone")["latest_ms"] > good_ms, "the backup has the gap")
+    eventually_sync(lambda: sixfold.json("mysql", "backups", "lone")["latest_ms"] > good_ms, "the backup has the gap")
     assert sixfold.json("mysql", "backups", "lone")["restorable"][-1]["to_ms"] == good_ms
     sixfold.run_ok("stop", process)
     (directory / "running").write_text("the id of another boot")

@@ -17,8 +17,10 @@ import pytest
 from tests.conftest import missing
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support import disks
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold_functions.mysql import proxy_protocol
 
@@ -51,7 +53,7 @@ def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
             with shop.connect(port=port, bind_address="127.0.0.9", **options) as connection:
                 assert query(connection, "SELECT USER()") == [("admin@127.0.0.9",)]
                 assert query(connection, f"SELECT LENGTH('{'x' * 300_000}')") == [(300_000,)]
-    with socket.create_connection(("127.0.0.1", primary["port"]), timeout=databases.DEADLINE_S) as direct:
+    with socket.create_connection(("127.0.0.1", primary["port"]), timeout=HANG_TIMEOUT_S) as direct:
         direct.sendall(proxy_protocol.build_header(("10.1.2.3", 4000), ("10.1.2.4", 3306)))
         received = b""
         while b"Proxy header is not accepted" not in received:
@@ -67,7 +69,7 @@ def test_a_connection_to_the_replicas_address_does_not_stay_at_a_primary(shop: D
     with shop.connect(port=port) as fallback:
         assert f"server {replica['server']} of shop is" in diagnose(shop)
         shop.sixfold.run_ok("start", process)
-        eventually(lambda: is_closed(fallback), "the connection to the primary is closed")
+        eventually_sync(lambda: is_closed(fallback), "the connection to the primary is closed")
     with shop.connect(port=port) as reader:
         shop.sixfold.run_ok("mysql", "promote", "shop")
         assert is_closed(reader)
@@ -82,7 +84,7 @@ def test_a_reader_that_blocks_replication_is_named_and_disconnected(shop: Databa
         query(bystander, "SELECT * FROM unrelated")
         name = f"connection {query(blocker, 'SELECT CONNECTION_ID()')[0][0]} of admin@127.0.0.1"
         shop.run("DROP TABLE altered")
-        eventually(
+        eventually_sync(
             lambda: f"{name} blocked replication" in shop.servers()[replica["server"]]["blocker"], "it is closed"
         )
         shop.wait_until_synced()
@@ -107,13 +109,13 @@ def test_the_primary_keeps_serving_until_the_target_of_a_switch_over_has_caught_
     former = shop.primary()
     with concurrent.futures.ThreadPoolExecutor() as pool:
         with hold_up_replica(shop, "keyless") as replica:
-            eventually(lambda: "shop.keyless" in diagnose(shop), "the table without a key is reported")
+            eventually_sync(lambda: "shop.keyless" in diagnose(shop), "the table without a key is reported")
             rejection = shop.sixfold.run_failing("mysql", "promote", "shop", "--timeout", "2", code=1)
             for text in ("s behind", f"Server {former['server']} stays the primary", "shop.keyless"):
                 assert text in " ".join(rejection.split())
-            promotion = pool.submit(shop.sixfold.spawn, "mysql", "promote", "shop", timeout_s=databases.DEADLINE_S)
+            promotion = pool.submit(shop.sixfold.spawn, "mysql", "promote", "shop")
             lag_ms = shop.servers()[replica["server"]]["lag_ms"]
-            eventually(lambda: shop.servers()[replica["server"]]["lag_ms"] > lag_ms + 3000, "the lag grows")
+            eventually_sync(lambda: shop.servers()[replica["server"]]["lag_ms"] > lag_ms + 3000, "the lag grows")
             shop.run("INSERT INTO keyless VALUES (2)", port=former["port"])
         assert promotion.result().returncode == 0
     assert (shop.primary()["server"], shop.run("SELECT COUNT(*) FROM keyless")) == (replica["server"], [(2,)])
@@ -124,7 +126,7 @@ def test_a_crashed_primary_that_is_ready_before_the_lagging_replica_takes_over_a
     former = shop.primary()
     with contextlib.suppress(pymysql.Error), hold_up_replica(shop, "contended"):
         os.kill(former["pid"], signal.SIGKILL)
-        eventually(lambda: shop.servers()[former["server"]]["epoch"] > former["epoch"], "it takes over")
+        eventually_sync(lambda: shop.servers()[former["server"]]["epoch"] > former["epoch"], "it takes over")
     assert shop.primary()["server"] == former["server"]
 
 
@@ -186,7 +188,7 @@ def test_a_replica_takes_over_if_the_disk_of_the_primary_fails(own_disk: tuple[D
     database.run("CREATE OR REPLACE TABLE orders (id INT PRIMARY KEY)", "INSERT INTO orders VALUES (1)")
     database.wait_until_synced()
     with break_disk(directory, fault):
-        eventually(lambda: database.servers()["b"]["role"] == "primary", "the replica takes over")
+        eventually_sync(lambda: database.servers()["b"]["role"] == "primary", "the replica takes over")
         database.run("INSERT INTO orders VALUES (2)")
         assert fault in database.servers()["a"]["disk_problem"]
         assert "running replica" in database.sixfold.run_failing("mysql", "promote", "fragile", code=1)

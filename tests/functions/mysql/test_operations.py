@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support.checkout import ROOT
 from tests.support.pages import Page
+from tests.support.waiting import eventually_sync
 
 from sixfold.clock import SystemClock
 from sixfold_functions import debian
@@ -45,7 +46,7 @@ def as_operator(shop: Database, statement: str) -> None:
 def crash_primary(shop: Database) -> None:
     primary = shop.primary()
     os.kill(primary["pid"], signal.SIGKILL)
-    eventually(lambda: shop.servers()[primary["server"]]["pid"] not in (0, primary["pid"]), "it has restarted")
+    eventually_sync(lambda: shop.servers()[primary["server"]]["pid"] not in (0, primary["pid"]), "it has restarted")
     assert shop.primary()["server"] != primary["server"]
 
 
@@ -146,7 +147,7 @@ def test_extreme_settings_do_not_stop_sixfolds_own_work(sixfold: Sixfold, shop: 
 def test_an_operators_set_global_is_shown_until_it_is_reset(shop: Database) -> None:
     primary = shop.primary()["server"]
     as_operator(shop, "SET GLOBAL max_connections=77, binlog_row_metadata=MINIMAL")
-    eventually(lambda: "max_connections" in change(shop, "show"), "the difference is reported")
+    eventually_sync(lambda: "max_connections" in change(shop, "show"), "the difference is reported")
     rows = change(shop, "show")
     assert rows["max_connections"]["differences"] == {primary: "77"}
     assert rows["binlog_row_metadata"]["differences"] == {primary: "MINIMAL"}
@@ -163,7 +164,7 @@ def test_events_run_on_each_primary_with_their_status_and_definer(sixfold: Sixfo
 
     def check(database: Database) -> None:
         runs = "SELECT event, user FROM runs WHERE server_id=@@server_id"
-        eventually(lambda: len(database.run(runs)) >= 2, "the event runs on this primary")
+        eventually_sync(lambda: len(database.run(runs)) >= 2, "the event runs on this primary")
         assert set(database.run(runs)) == {("tück", "admin@%")}
         assert set(database.run(EVENTS)) == events
 
@@ -180,7 +181,7 @@ def test_events_run_on_each_primary_with_their_status_and_definer(sixfold: Sixfo
         create("off", "EVERY 1 SECOND DISABLE"),
         create("paused"),
     )
-    eventually(lambda: len(shop.run("SELECT DISTINCT event FROM runs")) == 3, "the enabled events run")
+    eventually_sync(lambda: len(shop.run("SELECT DISTINCT event FROM runs")) == 3, "the enabled events run")
     shop.run("ALTER EVENT paused DISABLE")
     events = set(shop.run(EVENTS))
     assert [name for name, status, *_ in events if status == "ENABLED"] == ["tück"]
@@ -197,7 +198,7 @@ def test_events_run_on_each_primary_with_their_status_and_definer(sixfold: Sixfo
     check_schedulers(clone)
     sixfold.run_ok("mysql", "delete", "timed", "--yes")
     change(shop, "set", "event_scheduler=OFF")
-    eventually(lambda: shop.run("SELECT @@event_scheduler") == [("OFF",)], "the scheduler stops")
+    eventually_sync(lambda: shop.run("SELECT @@event_scheduler") == [("OFF",)], "the scheduler stops")
 
 
 def test_slow_queries_are_counted_and_named_without_their_values(sixfold: Sixfold, shop: Database) -> None:
@@ -224,13 +225,13 @@ def test_slow_queries_are_counted_and_named_without_their_values(sixfold: Sixfol
             pattern = rf'sixfold_mysql_{name}{{database="shop",server="{server}"}} (\S+)'
             return float(re.findall(pattern, response.read().decode())[0])
 
-    eventually(lambda: read_metric("slow_queries_total", primary) >= 1, "the slow query is counted")
+    eventually_sync(lambda: read_metric("slow_queries_total", primary) >= 1, "the slow query is counted")
     assert read_metric("replica_lag_seconds", replica) >= 0
     before = read_metric("connections", primary)
     with contextlib.ExitStack() as stack:
         for _ in range(10):
             stack.enter_context(shop.connect())
-        eventually(lambda: read_metric("connections", primary) >= before + 8, "the connections are counted")
+        eventually_sync(lambda: read_metric("connections", primary) >= before + 8, "the connections are counted")
 
 
 async def test_an_event_without_a_saved_status_stays_off_and_is_counted(

@@ -17,8 +17,10 @@ import pymysql
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import WAITING
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold_functions import debian
 from sixfold_functions.mysql import protect
@@ -75,7 +77,7 @@ class ExternalServer:
                 return bool(self.run("SELECT 1"))
             return False
 
-        eventually(is_responding, "the server responds")
+        eventually_sync(is_responding, "the server responds")
 
     def kill(self) -> None:
         if self.process is not None:
@@ -95,7 +97,7 @@ class ExternalServer:
 
 def connect(port: int, user: str = "app", password: str = "app") -> pymysql.Connection[Any]:
     return pymysql.connect(
-        host="127.0.0.1", port=port, user=user, password=password, autocommit=True, read_timeout=databases.DEADLINE_S
+        host="127.0.0.1", port=port, user=user, password=password, autocommit=True, read_timeout=HANG_TIMEOUT_S
     )
 
 
@@ -113,7 +115,7 @@ def wait_for(sixfold: Sixfold, name: str, problem: str) -> None:
         message = sixfold.json("mysql", "status", name)["problem"]
         return problem in message if problem else not message
 
-    eventually(is_reported, problem or "the server is protected")
+    eventually_sync(is_reported, problem or "the server is protected")
 
 
 @pytest.mark.parametrize(
@@ -195,7 +197,7 @@ def test_each_failed_check_has_a_line_that_fixes_it(external: ExternalServer, tm
             "SET @rpl_semi_sync_slave=1, @master_binlog_checksum='CRC32', @mariadb_slave_capability=4"
         )
         replica._execute_command(0x12, b"\4\0\0\0\0\0\7\0\0\0")  # type: ignore[attr-defined]
-        eventually(lambda: list(failed_checks()) == ["other semi-sync replicas"], "the other replica is seen")
+        eventually_sync(lambda: list(failed_checks()) == ["other semi-sync replicas"], "the other replica is seen")
     external.restart("binlog_ignore_db=own\n")
     external.run("SET gtid_domain_id=5", "CREATE DATABASE other", "CREATE TABLE own.open (id INT) ENCRYPTED=NO")
     assert failed_checks().keys() >= {"binlog filters", "one GTID domain", "tables with own directory or key"}
@@ -215,7 +217,7 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, extern
 
     def recorder_process() -> str:
         wait_for(sixfold, "own", "")
-        server = eventually(lambda: sixfold.json("mysql", "status", "own")["primary"], "a recorder")
+        server = eventually_sync(lambda: sixfold.json("mysql", "status", "own")["primary"], "a recorder")
         return f"mysql.server.own.{server}"
 
     def lsns() -> list[int]:
@@ -234,13 +236,13 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, extern
     with concurrent.futures.ThreadPoolExecutor() as pool:
         # Three copies store the commit. The recorder dies before a fourth one has it, so it never acknowledges it.
         sixfold.run_ok("stop", "mysql.server.own.b")  # so that no failover comes between
-        eventually(lambda: recorder_process().endswith(".a"), "the other server records")
+        eventually_sync(lambda: recorder_process().endswith(".a"), "the other server records")
         process, nodes = recorder_process(), ("mysql.storage.own.c", "mysql.storage.own.a1")
         before = max(lsns())
         sixfold.run_ok("stop", *nodes)
         commit = pool.submit(external.run, "INSERT INTO own.t (id) VALUES (-2)")
-        eventually(lambda: external.run(WAITING), "the commit waits")
-        eventually(lambda: sum(lsn > before for lsn in lsns()) == 3, "three copies have it")
+        eventually_sync(lambda: external.run(WAITING), "the commit waits")
+        eventually_sync(lambda: sum(lsn > before for lsn in lsns()) == 3, "three copies have it")
         assert "commits wait" in sixfold.run_ok("mysql", "status", "own")
         own.signal(process)
         assert (external.run("SELECT id FROM own.t WHERE id=-2"), commit.done()) == ([], False)
@@ -282,8 +284,8 @@ def test_a_failed_dump_and_delete_leave_no_commit_waiting_and_divergence_is_noti
     assert external.run("DROP VIEW own.broken", f"SELECT @@{protect.SEMI_SYNC}") == [(0,)]
     with concurrent.futures.ThreadPoolExecutor() as pool, connect(external.port) as blocker:
         blocker.cursor().execute("LOCK TABLES own.t WRITE")
-        command = pool.submit(sixfold.spawn, *external.protect_args, timeout_s=5 * databases.DEADLINE_S)
-        eventually(lambda: external.run(WAITING.replace("semi-sync ACK", "table metadata lock")), "the dump waits")
+        command = pool.submit(sixfold.spawn, *external.protect_args, timeout_s=300)
+        eventually_sync(lambda: external.run(WAITING.replace("semi-sync ACK", "table metadata lock")), "the dump waits")
         external.run("CREATE USER late")
     assert "changed during the dump" in command.result().stderr
     assert sixfold.json(*external.protect_args)["name"] == "protected"
@@ -300,7 +302,7 @@ def test_a_failed_dump_and_delete_leave_no_commit_waiting_and_divergence_is_noti
     external.restart()
     with concurrent.futures.ThreadPoolExecutor() as pool:
         commit = pool.submit(external.run, "INSERT INTO own.t VALUES (2, 'longer')", "SELECT @@last_gtid")
-        eventually(lambda: external.run(WAITING), "the commit waits")
+        eventually_sync(lambda: external.run(WAITING), "the commit waits")
         sixfold.run_ok("start", "mysql.server.protected")
         wait_for(sixfold, "protected", "diverged")
         assert not commit.done()

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.functions.mysql.databases import DEADLINE_S
 from tests.functions.mysql.test_replication import KEYS, ROWS, event, gtid_event
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold_functions import debian
@@ -119,7 +119,7 @@ async def test_a_real_stream_that_is_split_and_cut_at_random_is_stored_once_befo
     try:
         await engine.start()
         await engine.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
-        async with asyncio.timeout(DEADLINE_S):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await race(record(), write())
         logged = [
             int(row["End_log_pos"])
@@ -149,14 +149,14 @@ async def receiving(
         rotate = event(binlog.ROTATE, bytes(8) + b"binlog.1")
         receiver.data_received(build_packets(rotate, gtid_event(1), event(binlog.XID, position=100)))
         with contextlib.closing(transport):
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 yield receiver, assembler, transport
 
 
 async def test_the_recorder_waits_for_the_end_of_a_commit_group(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recorder, "GROUP_WAIT_S", 2 * DEADLINE_S)
+    monkeypatch.setattr(recorder, "GROUP_WAIT_S", 2 * HANG_TIMEOUT_S)
     async with receiving(tmp_path, 200) as (receiver, assembler, _):
         second = build_packets(gtid_event(2), event(binlog.XID, position=200))
         asyncio.get_running_loop().call_soon(receiver.data_received, second)

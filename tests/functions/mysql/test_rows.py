@@ -26,8 +26,9 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
 from tests.runtime.cli import commands
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus
 from sixfold.bus import reader
@@ -132,7 +133,7 @@ def sixfold(mariadb: debian.Programs, tmp_path_factory: pytest.TempPathFactory) 
         databases.start(running)  # with `--only mysql`, which must add the registry
         yield running
     finally:
-        running.spawn("down", timeout_s=databases.DEADLINE_S)
+        running.spawn("down")
         running.kill()
 
 
@@ -169,7 +170,7 @@ def events(shop: Database, table: str) -> list[RowEvent]:
         return status["state"] == "streaming" and parse_gtid(status["gtid"]).sequence >= parse_gtid(last).sequence
 
     ((last,),) = shop.run("SELECT @@gtid_binlog_pos")
-    eventually(has_published, table)
+    eventually_sync(has_published, table)
     url, password = get_registry_login(shop.sixfold)
     topic = f"shop.{table}"
     with SchemaRegistryClient({"url": url, "basic.auth.user.info": f"operator:{password}"}) as registry:
@@ -522,7 +523,7 @@ def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Da
     assert [hint for hint in advice if hint not in rejected] == []
     assert get_table_status(shop, "odd")["rejected"] == 4
     subscribe(shop, "odd", "(id INT)", "--as-string", "id", "--snapshot")
-    assert "another type: id." in eventually(
+    assert "another type: id." in eventually_sync(
         lambda: get_table_status(shop, "odd")["error"], "the registry rejects another type"
     )
     url, password = get_registry_login(shop.sixfold)

@@ -9,8 +9,8 @@ import pytest
 from tests.conftest import missing
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import eventually
 from tests.support import trixie
+from tests.support.waiting import eventually_sync
 
 from sixfold import clock
 from sixfold_functions import debian
@@ -61,7 +61,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
         )
         before = insert()
         before_ms = clock.now_ms(clock.SystemClock()) // 1000 * 1000 + 1000
-        eventually(lambda: clock.now_ms(clock.SystemClock()) > before_ms + 1000, "that second is over")
+        eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > before_ms + 1000, "that second is over")
         primary = shop.primary()
         (replica,) = shop.servers().keys() - {primary["server"]}
         servers = sixfold.data_dir / "mysql/shop/servers"
@@ -80,7 +80,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
 
         # The files of a crashed server are replaced: by the snapshot from 10.11, and the log of both versions.
         shop.signal(f"mysql.server.shop.{primary['server']}")
-        eventually(lambda: shop.servers()[replica]["role"] == "primary", "the upgraded server takes over")
+        eventually_sync(lambda: shop.servers()[replica]["role"] == "primary", "the upgraded server takes over")
         rows = insert()
         assert read_all_servers() == {"11.8": rows}
         assert [path for path in (servers / primary["server"]).glob("*/ibdata1") if path.parent.name != "data"]
@@ -105,7 +105,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
         installed.unlink()
         message = " ".join(sixfold.run_failing("mysql", "up", "shop", code=1).split())
         assert "expected MariaDB 11.8 or newer" in message
-        eventually(
+        eventually_sync(
             lambda: all("install 11.8" in server["message"] for server in shop.servers().values()), "both say so"
         )
         assert list_files() == files

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
-from tests.runtime.cli.commands import Sixfold, eventually
+from tests.runtime.cli.commands import Sixfold
+from tests.support.waiting import eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 Rows = list[tuple[Any, ...]]
@@ -91,7 +92,7 @@ def test_a_prepared_transaction_is_in_the_snapshot_that_re_creates_a_replica(sho
 def test_the_files_of_a_crashed_primary_win_over_a_replica_that_is_not_compared(shop: Database, crash: str) -> None:
     primary = shop.primary()
     rows, connection = leave_ddl_uncompared(shop, crash)
-    eventually(lambda: "not compared" in shop.sixfold.run("doctor").stdout, "doctor names the replica")
+    eventually_sync(lambda: "not compared" in shop.sixfold.run("doctor").stdout, "doctor names the replica")
     if crash == "machine":
         (shop.sixfold.data_dir / "mysql/shop/servers" / primary["server"] / "running").write_text("an earlier boot")
     os.kill(primary["pid"], signal.SIGKILL)
@@ -107,7 +108,9 @@ def test_without_the_primary_an_unverified_replica_takes_over_with_a_lasting_war
     _, connection = leave_ddl_uncompared(shop, "lost")
     sixfold.run_ok("stop", f"mysql.server.shop.{primary}")
     connection.close()
-    eventually(lambda: "may have changed" in " ".join(sixfold.run("doctor").stdout.split()), "a replica takes over")
+    eventually_sync(
+        lambda: "may have changed" in " ".join(sixfold.run("doctor").stdout.split()), "a replica takes over"
+    )
     rows = read(shop, "lost")
     sixfold.run_ok("start", f"mysql.server.shop.{primary}")
     assert [read(shop, "lost", server["port"]) for server in shop.wait_until_synced().values()] == [rows, rows]

@@ -9,6 +9,7 @@ from typing import Any
 from tests.clients.cases import REGION
 from tests.functions.deploy import cloud as deployments
 from tests.functions.deploy.cloud import Json, policy, unique
+from tests.support.waiting import eventually_sync
 
 
 def parse_type_id(text: str) -> Json:
@@ -91,7 +92,7 @@ class Cloud(deployments.Cloud):
                 else {}
             )
 
-        return self.wait_until(read_if_ended, f"execution {count} of {name} has ended")
+        return eventually_sync(read_if_ended, f"execution {count} of {name} has ended")
 
     def runs(self, name: str) -> dict[str, Json]:
         """The newest execution of each action."""

@@ -22,6 +22,8 @@ from tests.functions.deploy.cloud import Json, policy, rejection, unique
 from tests.functions.deploy.local_system import hooks
 from tests.functions.pipeline.cloud import Cloud, action, condition, parse_type_id, stage
 from tests.support.pages import ROOT, Page
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold.bus import EARLIEST, TopicPartition, reader
 from sixfold.gateway.aws import service as models
@@ -272,7 +274,7 @@ def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud:
     rule = {"provider": "VariableCheck", "configuration": CHECK["configuration"]}
     gate = {"name": "gate", "before_entry": {"rules": [rule]}, "actions": [{"name": "ok", "category": "Approval"}]}
     cloud.commit(name, {"pipeline.yaml": json.dumps({"version": 1, "stages": [gate]})})
-    cloud.wait_until(lambda: name in [summary["name"] for summary in api.list_pipelines()["pipelines"]], "it is listed")
+    eventually_sync(lambda: name in [summary["name"] for summary in api.list_pipelines()["pipelines"]], "it is listed")
     assert api.get_pipeline(name=name)["pipeline"]["stages"][1]["actions"][0]["name"] == "ok"
     assert (
         "pipeline.yaml"
@@ -303,8 +305,8 @@ def test_a_pipeline_in_a_file_reaches_a_job_worker_only_as_its_role_allows(cloud
     role_field = {"role": create_role(cloud, "aws:SourceArn", f"{ARN}{name}", actions)} if role else {}
     text = json.dumps({"version": 1, **role_field, "stages": [{"name": "job", "actions": [job]}]})
     cloud.commit(name, {"pipeline.yaml": text})
-    cloud.wait_until(lambda: name in str(cloud.pipelines.list_pipelines()["pipelines"]), "it is listed")
-    cloud.wait_until(lambda: cloud.executions(name), "it runs")
+    eventually_sync(lambda: name in str(cloud.pipelines.list_pipelines()["pipelines"]), "it is listed")
+    eventually_sync(lambda: cloud.executions(name), "it runs")
     assert len(cloud.pipelines.poll_for_jobs(actionTypeId=parse_type_id(kind))["jobs"]) == (role != "powerless")
     if role == "powerless":
         assert "do not allow sixfold:UseActionType" in cloud.wait_for_end(name)["statusSummary"]
@@ -428,7 +430,7 @@ def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_
         body = json.dumps({"ref": f"refs/heads/{ref}", "commits": commits}).encode()
         header = "X-Hub-Signature-256" if algorithm == "sha256" else "X-Hub-Signature"
         signed = {header: f"{algorithm}={hmac.digest(key.encode(), body, algorithm).hex()}"}
-        response = httpx.post(url, content=body, headers=signed, trust_env=False, timeout=120)
+        response = httpx.post(url, content=body, headers=signed, trust_env=False, timeout=2 * HANG_TIMEOUT_S)
         return next(iter(response.json())) if response.status_code == 200 else response.status_code
 
     own = cloud.caller({"Action": "codepipeline:PutWebhook", "Resource": f"{ARN}webhook:*"}, service="codepipeline")

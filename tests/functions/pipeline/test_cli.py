@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ from tests.clients.cases import Account
 from tests.functions.deploy.cloud import policy
 from tests.functions.git.git_client import Git
 from tests.runtime.cli.commands import Sixfold
-from tests.support import waiting
+from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
 from sixfold.files import system_file
@@ -65,10 +65,6 @@ def normalize_spaces(text: str) -> str:
     return " ".join(text.split())
 
 
-def until(check: Callable[[], bool]) -> None:
-    asyncio.run(waiting.eventually(lambda: asyncio.to_thread(check), "the command prints it"))
-
-
 def read_audited_actions(sixfold: Sixfold, pipeline: str) -> list[str]:
     records = [json.loads(line)["data"] for line in sixfold.run_ok("tail", "iam.calls", "--json").splitlines()]
     return [
@@ -102,7 +98,7 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
 def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, tmp_path: Path) -> None:
     waits = "{name: wait, category: Test, commands: ['echo begun; sleep 3600']}"
     push(sixfold, tmp_path, "live", f"version: 1\nstages: [{{name: test, actions: [{waits}]}}]")
-    until(lambda: bool(sixfold.json("pipeline", "list", "live")))
+    eventually_sync(lambda: sixfold.json("pipeline", "list", "live"), "the execution is listed")
     run = sixfold.json("pipeline", "show", "live")["stages"][1]["actions"][0]["run"]
     secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
     users = Account(str(system_file.read_gateway_url(sixfold.data_dir)), secret).client("iam", "", "local")
@@ -126,24 +122,29 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
 
 def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold: Sixfold, tmp_path: Path) -> None:
     push(sixfold, tmp_path, "site", RELEASE.replace("matrix: {N: [1, 2]}, ", ""), "-o", "ci.skip")
-    until(
+    eventually_sync(
         lambda: (
             "the push had the option ci.skip"
             in normalize_spaces(sixfold.run_failing("pipeline", "show", "site", code=2))
-        )
+        ),
+        "the skipped push is shown",
     )
     first = sixfold.json("pipeline", "run", "site")
-    until(
+    eventually_sync(
         lambda: (
             "`sixfold pipeline approve`. Release main?" in normalize_spaces(sixfold.run_ok("pipeline", "show", "site"))
-        )
+        ),
+        "the approval is requested",
     )
     assert sixfold.json("pipeline", "approve", "site", "--follow")["status"] == "Succeeded"
 
     assert "printable" in sixfold.run_failing("pipeline", "pause", "site", "release", "-m", "a\x1b", code=2)
     sixfold.run_ok("pipeline", "pause", "site", "release", "-m", "Freeze: see #12, [/x]")
     sixfold.run_ok("pipeline", "run", "site", "--ref", "main", "--variable", "CODE=00")
-    until(lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: Freeze: see #12, [/x]"))
+    eventually_sync(
+        lambda: sixfold.json("pipeline", "show", "site")["reason"].endswith("has paused: Freeze: see #12, [/x]"),
+        "the execution is paused",
+    )
     assert "[/x]" in sixfold.run_ok("pipeline", "show", "site")
     sixfold.run_ok("pipeline", "resume", "site", "release")
     assert "'00' EQ '0' is false" in normalize_spaces(sixfold.run("pipeline", "show", "site", "--follow").stdout)
@@ -170,8 +171,10 @@ def test_a_faulty_pipeline_is_shown_with_its_line_and_is_not_run(sixfold: Sixfol
 def test_a_deployment_says_that_it_waits_for_a_system_with_deploy(sixfold: Sixfold, tmp_path: Path) -> None:
     deploy = "{name: web, category: Deploy, application: web, group: production}"
     push(sixfold, tmp_path, "lonely", f"version: 1\nstages: [{{name: deploy, actions: [{deploy}]}}]\n", "-o", "ci.skip")
-    until(lambda: sixfold.run("pipeline", "run", "lonely").returncode == 0)
-    until(lambda: "deployments do not run" in sixfold.run_ok("pipeline", "show", "lonely"))
+    eventually_sync(lambda: sixfold.run("pipeline", "run", "lonely").returncode == 0, "the pipeline starts")
+    eventually_sync(
+        lambda: "deployments do not run" in sixfold.run_ok("pipeline", "show", "lonely"), "the reason is shown"
+    )
 
 
 def test_lint_needs_no_system_and_checks_buildspecs_too(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import pytest
 from tests.functions.git.git_client import Git
 from tests.functions.pipeline import provider as providers
 from tests.functions.pipeline.provider import REMOTE, TOKEN, Delivery, pull_request, push
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import Retry, capability
 from sixfold.clock import SystemClock
@@ -68,7 +68,7 @@ class Site:
     async def post(self, event: str, body: bytes, *, secret: str = "", name: str = "web") -> int:
         headers = providers.sign(self.kind, secret or self.secret, event, body)
         response = await self.http.post(f"/pipeline/connections/{name}", content=body, headers=headers)
-        await self.harness.until_idle(30 * TIMEOUT_FACTOR)
+        await self.harness.until_idle(HANG_TIMEOUT_S)
         return response.status_code
 
     async def deliver(self, *deliveries: Delivery) -> list[int]:
@@ -232,7 +232,7 @@ async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secr
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
     for name, state in posted:
         await site.harness.publish(CommitStatusPosted(repository=name, state=state, at_ms=1, **same))
-    await site.harness.until_idle(30 * TIMEOUT_FACTOR)
+    await site.harness.until_idle(HANG_TIMEOUT_S)
     paths, bodies = zip(*site.provider.statuses, strict=True)
     if kind == "github":
         assert set(paths) == {f"/api/v3/repos/team/web/statuses/{commit}"}
@@ -267,7 +267,7 @@ async def test_a_pull_requests_status_has_its_own_context_at_the_provider(site: 
         CommitStatusPosted(commit="1" * 40, **pull, **same),
         CommitStatusPosted(commit="2" * 40, **pull, **same),
     )
-    await site.harness.until_idle(30 * TIMEOUT_FACTOR)
+    await site.harness.until_idle(HANG_TIMEOUT_S)
     posted = [(path[-1], body["context"]) for path, body in site.provider.statuses]
     assert posted == [("1", "pipeline/web"), ("2", "pipeline/web/into/main")]
 

@@ -7,6 +7,7 @@ import json
 import msgspec
 import pytest
 from tests.functions.pipeline.local_system import World
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold.clock import SystemClock
@@ -176,6 +177,6 @@ async def test_a_branch_is_built_while_pull_requests_fill_their_slots_and_closin
     await eventually(has_branch_succeeded, "main is built", 60)
     for number in numbers:
         await change_pull(world, number, base, "CLOSED")
-    await world.harness.until_idle(60)
+    await world.harness.until_idle(HANG_TIMEOUT_S)
     assert [execution.status for execution in await world.executions()] == ["Succeeded", *["Stopped"] * len(numbers)]
     assert await list_sleeping_runs() == []

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import httpx
 import uvicorn
 from tests.support import buses
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials
@@ -91,7 +92,7 @@ async def serve_registry(place: buses.BusLocation) -> AsyncIterator[RunningRegis
             try:
                 async with (
                     running(create_app(process, [capability], url), listen, lifespan="on"),
-                    httpx.AsyncClient(headers=bearer, trust_env=False, verify=False, timeout=30) as http,
+                    httpx.AsyncClient(headers=bearer, trust_env=False, verify=False, timeout=HANG_TIMEOUT_S) as http,
                 ):
                     yield RunningRegistry(f"{url}/registry", token, http)
             finally:

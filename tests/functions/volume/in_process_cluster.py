@@ -15,6 +15,7 @@ import pytest
 import structlog
 from rich.console import Console
 from tests.support import buses
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -126,7 +127,7 @@ class InProcessVolume:
     async def read(self, node: str | None = None, first_lsn: int = 1) -> list[bytes]:
         """All records from one on, of any node or of this one."""
         async with self.client() as client:
-            return (await client.read(first_lsn, 1_000, node=node, timeout_s=10.0)).payloads
+            return (await client.read(first_lsn, 1_000, node=node, timeout_s=HANG_TIMEOUT_S)).payloads
 
     async def status(self, ahead_s: float = 0.0, timeout_s: float = 1.0) -> VolumeState:
         async with self.client(ahead_s) as client:

@@ -12,7 +12,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually, running
+from tests.runtime.cli.commands import Sixfold, running
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
@@ -59,7 +61,7 @@ def _appends_and_reads(sixfold: Sixfold) -> None:
     assert re.fullmatch(r"1 record durable, LSN 1 to 1, in \d+\.\d\d s\n", stdout)
     report = sixfold.json("volume", "append", "--file", "-", text="two\nthree\n")
     assert report["acknowledged"] == [{"first_record": 1, "last_record": 2, "first_lsn": 2, "last_lsn": 3}]
-    eventually(lambda: len(sixfold.json("volume", "read")["records"]) == 3, "all is durable for readers")
+    eventually_sync(lambda: len(sixfold.json("volume", "read")["records"]) == 3, "all is durable for readers")
     read = sixfold.json("volume", "read", "--from", "2", "--count", "1", "--node", "b1")
     assert read == {"node": "b1", "records": [{"lsn": 2, "data": "dHdv"}]}
     rows = [line.split() for line in sixfold.run_ok("volume", "read", "--from", "2").splitlines()]
@@ -80,18 +82,18 @@ def _follows(sixfold: Sixfold) -> None:
                 (replica["applied_lsn"], replica["lag"]) for replica in sixfold.json("volume", "status")["replicas"]
             ]
 
-        eventually(lambda: replica_positions() == [(3, 0)], "the replica has caught up")
+        eventually_sync(lambda: replica_positions() == [(3, 0)], "the replica has caught up")
         assert ": at LSN 3, level, lag" in sixfold.run_ok("volume", "status")
     finally:
         process.send_signal(signal.SIGINT)
-        process.communicate(timeout=60)
+        process.communicate(timeout=HANG_TIMEOUT_S)
     assert sixfold.json("volume", "status")["replicas"] == []
 
 
 def _many_records(sixfold: Sixfold, tmp_path: Path) -> None:
     """Far more than a table could show, made up and read back."""
     assert sixfold.json("volume", "append", "--count", "3000", "--size", "1", "--timeout", "60")["last_lsn"] == 3003
-    eventually(lambda: sixfold.json("volume", "read", "--from", "3003")["records"], "all is durable for readers")
+    eventually_sync(lambda: sixfold.json("volume", "read", "--from", "3003")["records"], "all is durable for readers")
     lines = sixfold.run_ok("volume", "read", "--from", "4", "--count", "1000000").splitlines()
     assert [line.split() for line in lines[1:]] == [[str(lsn), "0"] for lsn in range(4, 3004)]
 
@@ -145,13 +147,13 @@ def _all_start_again(sixfold: Sixfold) -> None:
         nodes = sixfold.json("volume", "status")["nodes"]
         return all(node["state"] == "up" and node["complete_lsn"] >= report["last_lsn"] for node in nodes)
 
-    eventually(is_caught_up, "all six copies are level")
+    eventually_sync(is_caught_up, "all six copies are level")
 
 
 def _backups_are_restored(sixfold: Sixfold, tmp_path: Path) -> None:
     """A clone has what was acknowledged just now, a volume restored to a moment what was there then."""
     last_lsn = sixfold.json("volume", "append", "--data", "newest", "--timeout", "60")["last_lsn"]
-    eventually(lambda: get_backed_up_lsn(sixfold) >= last_lsn, "the backup has the newest record")
+    eventually_sync(lambda: get_backed_up_lsn(sixfold) >= last_lsn, "the backup has the newest record")
     cloned = sixfold.json("volume", "clone", "experiment")
     assert (cloned["last_lsn"], cloned["shared"]) == (last_lsn, True)
     (listed,) = sixfold.json("volume", "backups")
@@ -242,7 +244,7 @@ def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_
     sixfold = Sixfold(tmp_path / "data")
     with running(sixfold, *UP, ready="Sixfold is up"):
         sixfold.run_ok("volume", "append", "--data", "before", "--timeout", "60")
-        eventually(lambda: get_backed_up_lsn(sixfold) == 1, "it is backed up")
+        eventually_sync(lambda: get_backed_up_lsn(sixfold) == 1, "it is backed up")
         assert "sixfold down" in sixfold.run_failing("volume", "delete", "default", "--yes", code=2)
         with running(sixfold, "volume", "serve", "other", ready="volume other is running"):
             assert "stop them first" in " ".join(
@@ -261,7 +263,7 @@ def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_
     sixfold.run_ok("volume", "restore", "default")
     with running(sixfold, *UP, ready="Sixfold is up"):
         assert sixfold.json("volume", "append", "--data", "after", "--timeout", "60")["first_lsn"] == 2
-        eventually(lambda: get_backed_up_lsn(sixfold) == 2, "the backup continues")
+        eventually_sync(lambda: get_backed_up_lsn(sixfold) == 2, "the backup continues")
         assert "before" in sixfold.run_ok("volume", "read")
 
 

@@ -15,6 +15,7 @@ import pytest
 from tests.functions.volume import in_process_cluster
 from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, FaultyBus, InProcessVolume, render_status
 from tests.functions.volume.sample_events import E1, E2, ack, batch, truncation
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -64,7 +65,7 @@ async def test_replies_are_cut_to_fit_their_topic_and_one_that_cannot_fit_become
         with pytest.raises(node_client.CorruptLogError, match=r"node a1 cannot send .* request fewer records"):
             await client.read(1, 10_000, node="a1", timeout_s=10.0)
         monkeypatch.setattr(settings, "REPLY_BYTES_MAX", 4000)
-        assert (await client.read(1, 10_000, node="a1", timeout_s=10.0)).payloads == [b"1"] * 10_000
+        assert (await client.read(1, 10_000, node="a1", timeout_s=HANG_TIMEOUT_S)).payloads == [b"1"] * 10_000
 
 
 async def test_an_announcement_made_while_a_client_opens_is_received(
@@ -184,15 +185,17 @@ async def test_a_lost_quorum_or_an_interrupt_hides_nothing_that_was_acknowledged
         some.clear()
         remaining = parts[report.skip :]
         interrupted = await bulk.append(
-            client, remaining, timeout_s=30.0, progress=lambda count: some.set(), stopping=some
+            client, remaining, timeout_s=HANG_TIMEOUT_S, progress=lambda count: some.set(), stopping=some
         )
         assert report.skip < interrupted.skip == report.skip + interrupted.records < len(records)
         assert "Then: interrupted\nTo continue after line" in str(
             bulk.interrupted_error(interrupted, len(records), "line")
         )
-        rest = await bulk.append(client, bulk.split_into_parts(records, skip=interrupted.skip), timeout_s=30.0)
+        rest = await bulk.append(
+            client, bulk.split_into_parts(records, skip=interrupted.skip), timeout_s=HANG_TIMEOUT_S
+        )
         assert (rest.error, rest.skip) == ("", len(records))
-        payloads = (await client.read(1, 10_000, timeout_s=10.0)).payloads
+        payloads = (await client.read(1, 10_000, timeout_s=HANG_TIMEOUT_S)).payloads
         for record_range in (*report.acknowledged, *interrupted.acknowledged, *rest.acknowledged):
             assert (
                 payloads[record_range.first_lsn - 1 : record_range.last_lsn]
@@ -352,9 +355,9 @@ async def test_a_replica_catches_up_from_a_log_and_then_follows(volume: InProces
         large = [(b"%d" % number).ljust(1000) for number in range(2000)]
         await writer.append(large)
         async with following(volume, name="r1") as (replica, applied):
-            await replica.wait_for_lsn(writer.durable_lsn, timeout_s=30.0)
+            await replica.wait_for_lsn(writer.durable_lsn, timeout_s=HANG_TIMEOUT_S)
             last = await writer.append([b"late", b"later"])
-            assert await replica.wait_for_lsn(last.last_lsn, timeout_s=30.0) == last.last_lsn
+            assert await replica.wait_for_lsn(last.last_lsn, timeout_s=HANG_TIMEOUT_S) == last.last_lsn
             assert [len(point.records) for point in applied] == [*[1] * 20, 2000, 2]
             assert applied.records == [*(f"early {n}".encode() for n in range(20)), *large, b"late", b"later"]
             assert replica.read_point == last.last_lsn

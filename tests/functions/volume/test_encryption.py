@@ -20,7 +20,8 @@ from tests.functions.volume.backup.sample_backups import backing_up, chunks, ope
 from tests.functions.volume.in_process_cluster import InProcessVolume, render_status
 from tests.runtime.cli import commands
 from tests.support.pages import ROOT, Page
-from tests.support.waiting import eventually
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import bus as buses
 from sixfold import errors
@@ -60,7 +61,7 @@ def create_keyring(volume: InProcessVolume) -> Keyring:
 
 async def append(volume: InProcessVolume, *records: bytes) -> None:
     async with volume.client() as client:
-        await client.append(records, timeout_s=60)
+        await client.append(records, timeout_s=HANG_TIMEOUT_S)
 
 
 async def read_stored(volume: InProcessVolume, lsn: int) -> bytes:
@@ -82,7 +83,7 @@ async def read_all(volume: InProcessVolume, count: int) -> list[bytes]:
     async with volumes.VolumeReplica(
         volume.bus, registry=volume.registry, volume=volume.name, apply=lambda point: records.extend(point.records)
     ) as replica:
-        await replica.wait_for_lsn(count, timeout_s=60)
+        await replica.wait_for_lsn(count, timeout_s=HANG_TIMEOUT_S)
     return records
 
 
@@ -131,11 +132,16 @@ async def test_no_client_gets_a_clear_record_onto_the_bus(
     async with volume.client() as early:
         with pytest.raises(volumes.QuorumLostError, match="None of its records was written"):
             await early.append([SECRET], timeout_s=0.05)  # before the first writer
-        appends = [asyncio.create_task(early.append([SECRET, b"%d" % number], timeout_s=60)) for number in range(3)]
+        appends = [
+            asyncio.create_task(early.append([SECRET, b"%d" % number], timeout_s=HANG_TIMEOUT_S)) for number in range(3)
+        ]
         await volume.start("writer")
         assert [result.first_lsn for result in await asyncio.gather(*appends)] == [1, 3, 5]
         async with volumes.VolumeClient(volume.bus, registry=volume.registry, key_settings=NO_KMS) as without_kms:
-            for call in (without_kms.append([SECRET], timeout_s=60), without_kms.read(1, 1, timeout_s=60)):
+            for call in (
+                without_kms.append([SECRET], timeout_s=HANG_TIMEOUT_S),
+                without_kms.read(1, 1, timeout_s=HANG_TIMEOUT_S),
+            ):
                 with pytest.raises(volumes.KeyServiceUnavailableError, match="KMS does not respond"):
                     await call
         for forged in (b"of a client that ignores the keys", cipher.Encryptor("00" * 8, bytes(32)).encrypt(b"")):
@@ -156,7 +162,7 @@ async def test_a_used_volume_cannot_be_encrypted_but_a_new_one_with_its_name_can
     volume.writer_options = {}
     await volume.start("writer")
     async with volume.client() as old_client:
-        await old_client.append([lookalike], timeout_s=60)
+        await old_client.append([lookalike], timeout_s=HANG_TIMEOUT_S)
         assert await read_all(volume, 1) == [lookalike]
         named = volumes.read_settings({"kms-key": KMS_KEY}, os.environ)
         await volume.stop("writer")
@@ -215,18 +221,18 @@ async def test_running_clients_follow_rotations_and_survive_an_outage_of_kms(
     async with volume.client() as client, volume.client() as reader:
 
         async def read_last(lsn: int) -> list[bytes]:
-            return (await reader.read(lsn, 1, timeout_s=60)).payloads
+            return (await reader.read(lsn, 1, timeout_s=HANG_TIMEOUT_S)).payloads
 
-        await client.append([SECRET], timeout_s=60)
+        await client.append([SECRET], timeout_s=HANG_TIMEOUT_S)
         assert await eventually(lambda: read_last(1), "it is readable") == [SECRET]
         with monkeypatch.context() as outage:
             outage.setattr(client._keyring, "settings", NO_KMS)
             added = await asyncio.gather(*(create_keyring(volume).add_key(KMS_KEY) for _ in range(2)))
-            await client.append([SECRET], timeout_s=60)
+            await client.append([SECRET], timeout_s=HANG_TIMEOUT_S)
         assert cipher.parse_key_id(await read_stored(volume, 2)) == cipher.parse_key_id(await read_stored(volume, 1))
 
         async def append_with_new_key() -> int:
-            lsn = (await client.append([SECRET], timeout_s=60)).last_lsn
+            lsn = (await client.append([SECRET], timeout_s=HANG_TIMEOUT_S)).last_lsn
             return lsn if cipher.parse_key_id(await read_stored(volume, lsn)) in {key.key_id for key in added} else 0
 
         lsn = await eventually(append_with_new_key, "the client uses a new key")
@@ -241,7 +247,7 @@ async def test_limits_are_those_of_the_plaintext_and_changed_records_are_named(v
             await writer.append([largest + b"x"])
     await volume.start("writer")
     async with volume.client() as client:
-        await client.append([largest, b""], timeout_s=60)
+        await client.append([largest, b""], timeout_s=HANG_TIMEOUT_S)
         with pytest.raises(volumes.VolumeLimitError, match="with 56 for the encryption of each record"):
             await client.append([b"x"] * 20_000)
     assert await read_all(volume, 3) == [largest, largest, b""]
@@ -371,7 +377,7 @@ def fill(sixfold: commands.Sixfold, volume: str, secret: bytes) -> None:
     asyncio.run(save_snapshot())
     for node in placement.NODES:
         command = "volume", "read", "--volume", volume, "--node", node
-        commands.eventually(lambda: secret.decode() in sixfold.run(*command).stdout, f"{node} has it")  # noqa: B023
+        eventually_sync(lambda: secret.decode() in sixfold.run(*command).stdout, f"{node} has it")  # noqa: B023
 
 
 @pytest.mark.slow
@@ -381,8 +387,8 @@ def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_
     up = "up", "--port", "0", "--without", "deploy.agent"
     with commands.running(Encrypted(sixfold.data_dir), *up, ready="gateway running"):
         log = sixfold.data_dir / "logs" / "volume.writer.log"
-        commands.eventually(lambda: log.exists() and "kms create-key" in log.read_text(), "the writer misses its key")
-        commands.eventually(lambda: try_json(sixfold, "kms", "create-key", "--alias", KMS_KEY), "the key is made")
+        eventually_sync(lambda: log.exists() and "kms create-key" in log.read_text(), "the writer misses its key")
+        eventually_sync(lambda: try_json(sixfold, "kms", "create-key", "--alias", KMS_KEY), "the key is made")
         fill(sixfold, "default", SECRET)
         rotated = sixfold.json("volume", "rotate-key")
         assert [(key["current"], key == rotated) for key in sixfold.json("volume", "keys")] == [

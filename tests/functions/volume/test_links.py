@@ -21,6 +21,7 @@ from structlog.testing import capture_logs
 from tests.functions.volume import in_process_cluster
 from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, InProcessVolume
 from tests.functions.volume.sample_events import E1, E2, ack, batch, truncation
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold.bus.base import BusUnavailableError
@@ -220,12 +221,12 @@ async def test_appends_and_requests_bypass_the_redo_topic_and_readers_get_each_o
     async with volume.writer(settings=LONG_TIMEOUTS) as writer, volume.client() as client, replica:
         writer.start_task(asyncio.create_task(AppendRequests(writer).run()))
         await wait_for_links(writer)
-        await replica.wait_for_lsn((await writer.append(records[:1])).last_lsn, timeout_s=60.0)
+        await replica.wait_for_lsn((await writer.append(records[:1])).last_lsn, timeout_s=HANG_TIMEOUT_S)
         monkeypatch.setattr(replica.node_client, "request", lambda *_, **__: asyncio.Event().wait())  # no catch-up
         for record in records[1:-1]:
             await writer.append([record])
         await client.append(records[-1:])
-        await replica.wait_for_lsn(len(records), timeout_s=60.0)
+        await replica.wait_for_lsn(len(records), timeout_s=HANG_TIMEOUT_S)
         await eventually(lambda: volume.is_caught_up(len(records)), "the spares have all")
         await eventually(lambda: not writer.links.is_ticking, "an idle writer does not tick")
     assert applied == records

@@ -16,6 +16,7 @@ from tests.functions.volume import in_process_cluster, test_client
 from tests.functions.volume.backup.sample_backups import backing_up, open_archive
 from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, InProcessVolume
 from tests.functions.volume.sample_events import E1, E2, E3, ack, bump, membership
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -367,11 +368,11 @@ async def test_serve_goes_on_when_a_replaced_node_exits() -> None:
 
 async def test_a_replacement_whose_new_node_never_starts_is_cancelled(volume: InProcessVolume) -> None:
     async with volume.writer(settings=WriterSettings(replacement_wait_s=0.5)), volume.client() as client:
-        replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=30.0)
+        replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=HANG_TIMEOUT_S)
         with pytest.raises(nodes.NotReplacedError, match="was cancelled"):
             await nodes.watch(client, replacement, clock=CLOCK)
         assert client.membership.members == NODES
-        assert (await nodes.start_replacement(client, "b1", undo=False, timeout_s=30.0)).replacement == "b3"
+        assert (await nodes.start_replacement(client, "b1", undo=False, timeout_s=HANG_TIMEOUT_S)).replacement == "b3"
 
 
 async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InProcessVolume) -> None:
@@ -379,7 +380,7 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InP
         await writer.append([b"one"])
         with pytest.raises(RequestRejectedError, match="c2 is not being replaced"):
             await client.replace("c2", undo=True)
-        replacement = await nodes.start_replacement(client, "c2", undo=False, timeout_s=30.0)
+        replacement = await nodes.start_replacement(client, "c2", undo=False, timeout_s=HANG_TIMEOUT_S)
         assert replacement.replacement == "c3"
 
         async def undone() -> bool:
@@ -415,7 +416,7 @@ async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
             await writer.append([b"%d" % number for number in range(10)])
             assert early.node == "a2"
             await volume.start("a1")
-            replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=30.0)
+            replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=HANG_TIMEOUT_S)
             assert (replacement.replacement, replacement.version) == ("a3", 1)
             with pytest.raises(RequestRejectedError, match=r"(is already being replaced by a3|has not stored)"):
                 await client.replace("b1")
@@ -431,15 +432,15 @@ async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_pa
 
             await eventually(lambda: sorted(early.nodes) == sorted(AFTER), "the replica learns of it")
             appended = await writer.append([b"more"])
-            assert await early.wait_for_lsn(appended.last_lsn, timeout_s=30.0) == appended.last_lsn
+            assert await early.wait_for_lsn(appended.last_lsn, timeout_s=HANG_TIMEOUT_S) == appended.last_lsn
             assert early.node in AFTER
             async with test_client.following(volume, name="late", zone="a") as (late, all_of_it):
                 assert (sorted(late.nodes), late.responding_nodes) == (sorted(AFTER), 6)
-                await late.wait_for_lsn(appended.last_lsn, timeout_s=30.0)
+                await late.wait_for_lsn(appended.last_lsn, timeout_s=HANG_TIMEOUT_S)
                 assert all_of_it.records == applied.records
 
             await eventually(lambda: volume.is_caught_up(appended.last_lsn), "all are level", 60.0)
-            assert (await client.read(1, 100, node="a3", timeout_s=30.0)).payloads == applied.records
+            assert (await client.read(1, 100, node="a3", timeout_s=HANG_TIMEOUT_S)).payloads == applied.records
             await eventually(lambda: open_archive(directory).chain.last_lsn >= appended.last_lsn, "the backup goes on")
             started_ms = clocks.now_ms(CLOCK)
             await eventually(

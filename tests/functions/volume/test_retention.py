@@ -19,6 +19,7 @@ from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.simulation.world import World
 from tests.simulation.writer import Writer, stabilize
 from tests.support import waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock, errors, publisher
 from sixfold import clock as clocks
@@ -225,7 +226,7 @@ async def test_a_backup_or_a_replica_that_needs_deleted_records_gets_an_error(vo
         new = VolumeReplica(volume.bus, registry=volume.registry, apply=applied.append, start_lsn=None)
         async with new as replica:
             appended = await writer.append([b"new"])
-            await replica.wait_for_lsn(appended.last_lsn, timeout_s=30.0)
+            await replica.wait_for_lsn(appended.last_lsn, timeout_s=HANG_TIMEOUT_S)
         assert applied[-1].records == [b"new"]
 
 

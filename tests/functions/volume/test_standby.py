@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from tests.functions.volume import in_process_cluster
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import zones
@@ -73,8 +74,8 @@ async def test_a_writer_that_was_replaced_waits_and_takes_over_again(
         await volume.start(*placement.NODES, "writer")
         async with volume.client() as client:
             silences.put_nowait(None)
-            await client.append([b"first"], timeout_s=60)
+            await client.append([b"first"], timeout_s=HANG_TIMEOUT_S)
             await volume.append_each([b"of another zone"])
             await eventually(lambda: len(waits) == 2, "the writer waits again")
             silences.put_nowait(None)
-            assert (await client.append([b"third"], timeout_s=60)).last_lsn == 3
+            assert (await client.append([b"third"], timeout_s=HANG_TIMEOUT_S)).last_lsn == 3

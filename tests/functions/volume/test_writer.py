@@ -12,6 +12,7 @@ import pytest
 from tests.functions.volume import in_process_cluster
 from tests.functions.volume.in_process_cluster import LONG_TIMEOUTS, FaultyBus, InProcessVolume
 from tests.functions.volume.sample_events import E1, E2, ack, batch
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -89,7 +90,7 @@ async def test_a_request_that_the_writer_comes_to_after_its_deadline_is_rejected
     async with volume.client(-3600) as late, volume.client() as client:
         with pytest.raises(RequestRejectedError, match="reached the writer after its deadline; nothing was written"):
             await late.append([b"an hour late"], timeout_s=30.0)
-        await client.append([b"in time"], timeout_s=30.0)
+        await client.append([b"in time"], timeout_s=HANG_TIMEOUT_S)
         assert (await client.read(1, 10)).payloads == [b"in time"]
 
 
@@ -98,7 +99,7 @@ async def test_a_rejected_request_is_an_error_only_to_its_sender(volume: InProce
     async with volume.writer(settings=settings) as writer, volume.client() as client:
         writer.start_task(asyncio.create_task(AppendRequests(writer).run()))
         results = await asyncio.gather(
-            *(client.append([b"x" * size], timeout_s=30.0) for size in (1, 200, 2)), return_exceptions=True
+            *(client.append([b"x" * size], timeout_s=HANG_TIMEOUT_S) for size in (1, 200, 2)), return_exceptions=True
         )
         assert (results[0], results[2]) == (AppendResult(1, 1), AppendResult(2, 2))
         assert isinstance(results[1], RequestRejectedError)
@@ -115,7 +116,7 @@ async def test_requests_whose_ids_fill_a_batch_do_not_stop_the_writer(volume: In
         for start in range(0, len(requests), 300):
             await publisher.publish(*requests[start : start + 300])
         await volume.start("writer")
-        assert (await client.append([b"behind them"], timeout_s=60.0)).last_lsn == 2101
+        assert (await client.append([b"behind them"], timeout_s=HANG_TIMEOUT_S)).last_lsn == 2101
 
 
 async def test_a_successor_announces_what_its_predecessor_could_not(volume: InProcessVolume) -> None:
@@ -126,12 +127,12 @@ async def test_a_successor_announces_what_its_predecessor_could_not(volume: InPr
             await writer.recovered.wait()
             bus.rejected = {writer.topics.durable}
             writer.start_task(asyncio.create_task(AppendRequests(writer).run()))
-            pending_append = asyncio.create_task(client.append([b"once"], timeout_s=60.0))
+            pending_append = asyncio.create_task(client.append([b"once"], timeout_s=HANG_TIMEOUT_S))
             await eventually(lambda: writer.durable_lsn == 1, "the append is durable")
         assert not pending_append.done()
         await volume.start("writer")
         assert await pending_append == AppendResult(1, 1)
-        assert await client.append([b"next"], timeout_s=30.0) == AppendResult(2, 2)
+        assert await client.append([b"next"], timeout_s=HANG_TIMEOUT_S) == AppendResult(2, 2)
         assert (await client.read(1, 10)).payloads == [b"once", b"next"]
 
 
@@ -146,13 +147,13 @@ async def test_a_successor_without_any_announcement_announces_the_newest_results
     await volume.start("writer")
     async with volume.client() as client:
         for number in range(5):
-            await client.append([f"record {number}".encode()], timeout_s=30.0)
+            await client.append([f"record {number}".encode()], timeout_s=HANG_TIMEOUT_S)
     await volume.stop("writer")
     await volume.bus.delete_topic(durable)
     await volume.start("writer")
     assert await eventually(announced, "the results are announced") == [1, 2, 3, 4, 5]
     async with volume.client() as client:
-        assert await client.append([b"next"], timeout_s=30.0) == AppendResult(6, 6)
+        assert await client.append([b"next"], timeout_s=HANG_TIMEOUT_S) == AppendResult(6, 6)
 
 
 async def test_a_foreign_record_among_the_announcements_does_not_stop_a_new_writer(volume: InProcessVolume) -> None:
@@ -348,7 +349,7 @@ async def test_a_zone_may_stop_and_one_more_node_stops_writes_only(tmp_path: Pat
         assert "3 of 6 nodes respond (zone a: none; zone b: b2; zone c: c1, c2)" in str(lost.value)
         assert "Start the others: sixfold volume serve orders" in str(lost.value)
         assert "may still become durable" in str(lost.value)
-        assert (await client.read(1, 10, timeout_s=10.0)).payloads == [b"one", b"two", b"three"]
+        assert (await client.read(1, 10, timeout_s=HANG_TIMEOUT_S)).payloads == [b"one", b"two", b"three"]
         assert (await client.status()).writable is False
         await volume.start("a1", "a2", "b1")
         last = await writer.append([b"five"])
@@ -364,7 +365,7 @@ async def test_a_second_writer_fences_the_first_which_learns_why(volume: InProce
             assert stale.value.successor == "second"
             assert second.epoch > first.epoch
             await second.append([b"new"])
-            payloads = (await client.read(1, 10, timeout_s=10.0)).payloads
+            payloads = (await client.read(1, 10, timeout_s=HANG_TIMEOUT_S)).payloads
             assert (payloads[0], payloads[-1]) == (b"kept", b"new")
 
 

@@ -16,9 +16,10 @@ from typing import Any
 from unittest import mock
 
 from tests.models.failover import files, network
-from tests.models.failover.cluster import Cluster, Machine
+from tests.models.failover.cluster import POLL_S, Cluster, Machine
 from tests.models.failover.faults import FAULTS, LASTING, LOG_FAULTS
 from tests.models.runner import EMBEDDED
+from tests.support.waiting import eventually
 
 from sixfold_functions.mysql import election
 
@@ -96,7 +97,9 @@ async def _run_random_faults(cluster: Cluster) -> None:
 async def wait_for_commit(cluster: Cluster, timeout_s: float) -> None:
     """Waits until a transaction that starts after this call is acknowledged."""
     since_s = cluster.now_s
-    await cluster.wait_until(lambda: cluster.commits and cluster.commits[-1].started_s > since_s, timeout_s, "a commit")
+    await eventually(
+        lambda: cluster.commits and cluster.commits[-1].started_s > since_s, "a commit", timeout_s, every_s=POLL_S
+    )
 
 
 async def _wait_for_opportunity(cluster: Cluster) -> None:
@@ -136,7 +139,7 @@ async def wait_until_healthy(cluster: Cluster) -> None:
             since_s = cluster.now_s
         return bool(cluster.commits) and cluster.commits[-1].started_s > since_s + 1.0
 
-    await cluster.wait_until(is_healthy, RECOVERY_S, "a primary that commits, and its replicas")
+    await eventually(is_healthy, "a primary that commits, and its replicas", RECOVERY_S, every_s=POLL_S)
 
 
 def _has_all_roles(cluster: Cluster) -> bool:
@@ -150,7 +153,7 @@ async def _check_copies(cluster: Cluster) -> None:
         ]
         return _has_all_roles(cluster) and all(copy == copies[0] for copy in copies)
 
-    await cluster.wait_until(are_equal, RECOVERY_S, "the same data on all servers")
+    await eventually(are_equal, "the same data on all servers", RECOVERY_S, every_s=POLL_S)
     for machine in cluster.machines.values():
         assert machine.files is not None
         cluster.check_commits(machine.name, machine.files.transactions, len(cluster.commits))

@@ -32,6 +32,7 @@ from sixfold_functions.mysql.server import Server
 from sixfold_functions.volume import client as volumes
 
 RUN_S_MAX = 1000.0
+POLL_S = 0.1
 STOP_TIMEOUT_S = 10.0
 """A process that was asked to stop is killed after this time."""
 DISTURBANCE_S_MIN = 20.0
@@ -285,13 +286,6 @@ class Cluster:
         assert self.files_by_server_id[promotion.gtid.server].is_corrupt or disturbed_s >= DISTURBANCE_S_MIN, (
             f"{server} is promoted although it is not verified, and {promotion.content} has a right copy"
         )
-
-    async def wait_until(self, condition: Callable[[], object], timeout_s: float, expected: str) -> None:
-        """Checks `condition` ten times a second."""
-        deadline_s = self.now_s + timeout_s
-        while not condition():
-            assert self.now_s < deadline_s, f"expected {expected} within {timeout_s:g} s"
-            await asyncio.sleep(0.1)
 
 
 def _shorten(history: list[str]) -> list[str]:

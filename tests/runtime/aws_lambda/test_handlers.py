@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support import lambda_app, lambda_handlers, leftovers
 from tests.support.handler_messages import FILE, read_messages
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import Batch, Retry
@@ -38,7 +39,7 @@ async def run_to_dead_letters(function: LambdaFunction, *records: NewRecord) -> 
     """Dead letters of a function that has handled `records`."""
     async with Harness(function, topics=ONE) as harness:
         await harness.publish_records(*records)
-        await harness.until_idle(60)
+        await harness.until_idle(HANG_TIMEOUT_S)
         return await harness.dead_letters(function)
 
 
@@ -106,7 +107,7 @@ async def test_batches_run_in_parallel_processes() -> None:
     function = lambda_function(lambda_handlers.together, topics="orders", batch=Batch(size=1), concurrency=2)
     async with Harness(function, topics=[TopicSpec(name="orders", partitions=2)]) as harness:
         await harness.publish_records(*(NewRecord("orders", b"", partition=number) for number in range(2)))
-        await harness.until_idle(30)
+        await harness.until_idle(HANG_TIMEOUT_S)
     assert len(read_messages()) == len(set(read_messages())) == 2
 
 

@@ -16,9 +16,10 @@ import pytest
 from tests.runtime.aws_lambda import test_mappings as mappings
 from tests.runtime.aws_lambda.conftest import FUNCTIONS, LambdaGateway
 from tests.runtime.aws_lambda.invoked_app import Greeted, __file__
-from tests.runtime.cli.commands import ORDER, Sixfold, eventually, read_until, terminate
+from tests.runtime.cli.commands import ORDER, Sixfold, read_until, terminate
 from tests.support import waiting
 from tests.support.handler_messages import read_messages, send_message
+from tests.support.waiting import eventually_sync
 
 from sixfold.aws_lambda import api
 from sixfold.bus import NewRecord, TopicSpec
@@ -175,7 +176,7 @@ def test_a_handler_file_can_run_for_a_topic(sixfold: Sixfold) -> None:
     sixfold.run_ok("publish", "--topic", "orders", "--data", ORDER)
     read_until(process, "app.handler took o-1")
     sixfold.create_topics(records=[NewRecord("orders", b"\xff")])
-    eventually(lambda: sixfold.json("dlq", "list"), "the record that it cannot read is a dead letter")
+    eventually_sync(lambda: sixfold.json("dlq", "list"), "the record that it cannot read is a dead letter")
     terminate(process)
 
 

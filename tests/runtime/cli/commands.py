@@ -11,13 +11,13 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import structlog
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import bus
 from sixfold.cli import main
@@ -26,7 +26,6 @@ from sixfold.telemetry import logs
 from sixfold_functions.root_key import root_key
 from sixfold_functions.root_key.seals import key_file, seal
 
-POLL_S = 0.2
 ORDER = '{"order_id": "o-1", "amount_cents": 5}'
 ORDERS = '''
 from sixfold import Context, Event, PermanentError, function
@@ -97,7 +96,12 @@ class Sixfold:
     def spawn(self, *args: str, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
         command = [*self.command, *args]
         return subprocess.run(
-            command, capture_output=True, text=True, timeout=timeout_s, check=False, env=self.environment
+            command,
+            capture_output=True,
+            text=True,
+            timeout=timeout_s * TIMEOUT_FACTOR,
+            check=False,
+            env=self.environment,
         )
 
     def run_ok(self, *args: str, text: str = "") -> str:
@@ -167,7 +171,7 @@ def read_until(process: subprocess.Popen[str], marker: str) -> str:
 def terminate(process: subprocess.Popen[str], signal_number: signal.Signals = signal.SIGTERM) -> str:
     """The rest of the output of a process that a signal ends, which must go well."""
     process.send_signal(signal_number)
-    output, _ = process.communicate(timeout=60)
+    output, _ = process.communicate(timeout=HANG_TIMEOUT_S)
     assert process.returncode == 0, output
     return output
 
@@ -182,18 +186,9 @@ def running(sixfold: Sixfold, *args: str, ready: str) -> Iterator[subprocess.Pop
     finally:
         process.terminate()
         try:
-            process.communicate(timeout=60)
+            process.communicate(timeout=HANG_TIMEOUT_S)
         finally:
             process.kill()
-
-
-def eventually(check: Callable[[], Any], description: str) -> Any:
-    """First true result of `check`, which calls a command."""
-    deadline = time.monotonic() + 150  # noqa: TID251 (the test's own time)
-    while not (result := check()):
-        assert time.monotonic() < deadline, description  # noqa: TID251
-        time.sleep(POLL_S)
-    return result
 
 
 def protect_root_key(sixfold: Sixfold) -> Path:

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, eventually, running
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, running
 from tests.support import disks
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus, capability, credentials
 from sixfold.catalog import Catalog
@@ -212,12 +213,14 @@ def test_a_halted_function_and_dead_letters_are_found_beside_sixfold_run(sixfold
     with running(sixfold, "run", str(sixfold.app), ready="ready"):
         assert run_doctor(sixfold)["functions"]["status"] == "ok"
         sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
-        eventually(lambda: len(run_doctor(sixfold, "--only", "iam")["functions"]["problems"]) == 2, "both are found")
+        eventually_sync(
+            lambda: len(run_doctor(sixfold, "--only", "iam")["functions"]["problems"]) == 2, "both are found"
+        )
         result = run_doctor(sixfold)["functions"]
         assert has_problem(result, "fault", "ship is halted", "start it again"), result
         assert has_problem(result, "fault", "dead letters wait in accept.dlq", "dlq redrive")
         assert "warning: dead letters wait in accept.dlq" in sixfold.run("doctor").stdout
         assert sixfold.json("dlq", "redrive", "accept", "--all")["redriven"] == [0], "as recommended, without --app"
-        eventually(lambda: sixfold.json("dlq", "list"), "it has failed again")
+        eventually_sync(lambda: sixfold.json("dlq", "list"), "it has failed again")
         sixfold.run_ok(*app, "dlq", "drop", "accept", "--all")
         assert "dead letters" not in str(run_doctor(sixfold)["functions"])

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import bus
 
@@ -104,7 +105,7 @@ def test_shadow_shows_where_a_new_version_differs_and_emits_nothing(sixfold: Six
         shadow = sixfold.start(*app, "shadow", f"{new}:accept", "--against", "accept", "--count", "1")
         read_until(shadow, "is comparing")
         sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
-        output, _ = shadow.communicate(timeout=60)
+        output, _ = shadow.communicate(timeout=HANG_TIMEOUT_S)
     assert (shadow.returncode, '+ {"topic":"order.accepted"' in output) == (1, True), output
     assert sixfold.json(*app, "tail", "order.accepted")["data"] == {"order_id": "o-1"}
 

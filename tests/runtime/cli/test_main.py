@@ -17,6 +17,7 @@ import pytest
 from rich.table import Table
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until
 from tests.support import commandline, disks
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import bus
 from sixfold.catalog import load_catalog
@@ -265,7 +266,7 @@ def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: 
     read_until(tail, "waiting for the topic order.placed")
     sixfold.run_ok("publish", "order.placed", "--data", ORDER, *app)
     read_until(tail, "o-1")
-    assert tail.wait(timeout=60) == 0
+    assert tail.wait(timeout=HANG_TIMEOUT_S) == 0
 
 
 def test_the_traceback_of_an_internal_error_is_in_a_file(sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,7 +287,7 @@ def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
     with sixfold.start("tail", "git.pushed", "--follow") as tail:
         read_until(tail, "git.pushed")
         tail.send_signal(signal.SIGINT)
-        rest, _ = tail.communicate(timeout=20)
+        rest, _ = tail.communicate(timeout=HANG_TIMEOUT_S)
     assert tail.returncode == 130
     assert "Traceback" not in rest
 
@@ -303,7 +304,7 @@ def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None
             tail.stdout.read(10)
             tail.stdout.close()
             assert [line for line in tail.stderr if b" s] " not in line] == []  # a busy machine adds progress
-            assert tail.wait(timeout=30) == 141
+            assert tail.wait(timeout=HANG_TIMEOUT_S) == 141
 
 
 @pytest.mark.parametrize("options", [[], ["--json"]])

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.runtime.cli.commands import ORDER, Sixfold, eventually, read_until, running
+from tests.runtime.cli.commands import ORDER, Sixfold, read_until, running
+from tests.support.waiting import eventually_sync
 
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.bus import TopicSpec
@@ -20,7 +21,7 @@ def test_a_running_function_is_paused_rewound_and_resumed(sixfold: Sixfold, app:
 
     sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
     with running(sixfold, "run", str(sixfold.app), ready="assigned") as process:
-        eventually(lambda: has_emitted(1), "the order is handled")
+        eventually_sync(lambda: has_emitted(1), "the order is handled")
         assert "sixfold pause accept" in sixfold.run_failing(*app, "rewind", "accept", "--to", "earliest", code=2)
         assert sixfold.json("pause", "accept")["paused"]
         read_until(process, "is paused")
@@ -29,7 +30,7 @@ def test_a_running_function_is_paused_rewound_and_resumed(sixfold: Sixfold, app:
         assert "accept is paused" in sixfold.run(*app, "doctor").stdout
         assert "still paused" in sixfold.run_ok(*app, "rewind", "accept", "--to", "earliest")
         assert sixfold.json("resume", "accept")["was_paused"]
-        eventually(lambda: has_emitted(2), "the order is handled again")
+        eventually_sync(lambda: has_emitted(2), "the order is handled again")
 
 
 def test_a_stopped_function_shows_its_pause_and_a_dry_run_changes_nothing(sixfold: Sixfold, app: list[str]) -> None:

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.runtime.cli import commands
 from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running, terminate
-from tests.support.waiting import eventually
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import bus
 from sixfold.cli import run
@@ -90,9 +90,9 @@ def test_status_follows_a_detached_module_until_its_parent_is_killed(
         sixfold.spawn("run", "--detach", "orders").check_returncode()
         status = sixfold.json("status")
         os.kill(status["processes"][0]["pid"], signal.SIGKILL)
-        commands.eventually(is_restarted, "the restart is shown")
+        eventually_sync(is_restarted, "the restart is shown")
         os.kill(status["pid"], signal.SIGKILL)
-        commands.eventually(lambda: "no system runs" in sixfold.run("status").stderr, "the old status is not shown")
+        eventually_sync(lambda: "no system runs" in sixfold.run("status").stderr, "the old status is not shown")
     finally:
         sixfold.run("down")
 
@@ -264,7 +264,7 @@ def test_the_functions_end_if_reload_is_killed(sixfold: Sixfold) -> None:
     process = sixfold.start("run", "--reload", str(sixfold.app))
     read_until(process, "ready")
     process.kill()
-    assert "action=ended" in process.communicate(timeout=60)[0]
+    assert "action=ended" in process.communicate(timeout=HANG_TIMEOUT_S)[0]
 
 
 def test_a_syntax_error_is_reported_with_its_line(tmp_path: Path) -> None:
@@ -388,5 +388,5 @@ def test_an_interrupted_detach_leaves_no_process(sixfold: Sixfold, signal_number
     process = sixfold.start("run", "--detach", str(sixfold.app))
     read_until(process, "waiting for the functions to start")
     process.send_signal(signal_number)
-    process.communicate(timeout=30)
+    process.communicate(timeout=HANG_TIMEOUT_S)
     assert process.returncode == 128 + signal_number

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually, running
+from tests.runtime.cli.commands import Sixfold, running
 from tests.support import travel_app
 from tests.support.travel_app import TripApproved, TripWanted, travel
+from tests.support.waiting import eventually_sync
 
 from sixfold import App, Run, RunStuckError, bus, workflow
 from sixfold.cli import runs as commands
@@ -141,7 +142,7 @@ def test_check_names_each_run_that_the_code_would_stop_and_writes_nothing(
 def test_status_reports_the_stuck_runs_of_a_workflow_without_workers(sixfold: Sixfold, harness: SyncHarness) -> None:
     harness.stop()
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="partitions assigned"):
-        eventually(lambda: "travel has stuck runs: 1" in sixfold.run("status").stdout, "status has the run")
+        eventually_sync(lambda: "travel has stuck runs: 1" in sixfold.run("status").stdout, "status has the run")
 
 
 @pytest.mark.slow
@@ -149,11 +150,11 @@ def test_status_reports_a_stuck_run_and_a_client_waits_through_the_restart_that_
     sixfold.rewrite(CODE)
     with App("trips", (travel,)).sync_client(data_dir=sixfold.data_dir, timeout_s=120) as client:
         with running(sixfold, "run", str(sixfold.app), ready="partitions assigned") as worker:
-            eventually(lambda: sixfold.run("runs", "list", "travel").returncode == 0, "the workflow has started")
+            eventually_sync(lambda: sixfold.run("runs", "list", "travel").returncode == 0, "the workflow has started")
             stuck = client.start(travel, TripWanted(trip="free", nights=0))
             with pytest.raises(RunStuckError):
                 stuck.result()
-            eventually(lambda: "travel has stuck runs: 1" in sixfold.run("status").stdout, "status has the run")
+            eventually_sync(lambda: "travel has stuck runs: 1" in sixfold.run("status").stdout, "status has the run")
             waiting = client.start(travel, TripWanted(trip="t"))
             pool = ThreadPoolExecutor(1)
             result = pool.submit(waiting.result)
@@ -164,4 +165,4 @@ def test_status_reports_a_stuck_run_and_a_client_waits_through_the_restart_that_
         with running(sixfold, "run", str(sixfold.app), ready="partitions assigned"):
             waiting.signal(TripApproved(trip="t"))
             assert result.result().visa == "visa for t"
-            eventually(lambda: stuck.describe().status == "running", "the new worker has resumed the run")
+            eventually_sync(lambda: stuck.describe().status == "running", "the new worker has resumed the run")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually, running
+from tests.runtime.cli.commands import Sixfold, running
+from tests.support.waiting import eventually_sync
 
 from sixfold import platform
 from sixfold.bus.partitioner import select_partition
@@ -58,7 +59,7 @@ def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfo
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):
         publish_sales(sixfold, app, "ada", "adam", "bob")
         scan = [*app, "table", "scan", "total", "days"]
-        eventually(lambda: len(sixfold.json(*scan)["rows"]) == 3, "three windows are open")
+        eventually_sync(lambda: len(sixfold.json(*scan)["rows"]) == 3, "three windows are open")
     for options in (app, []):
         table = [*options, "table"]
         kinds = {entry["table"]: entry["kind"] for entry in sixfold.json(*table, "list")}
@@ -88,14 +89,16 @@ def test_a_function_whose_upstream_function_does_not_run_is_shown_as_waiting(six
     publish_sales(sixfold, app, "ada", "ada")
     sixfold.spawn(*app, "run", "--detach", "total").check_returncode()
     try:
-        eventually(lambda: read_status() == {"total": "waiting"}, "its time stands still")
+        eventually_sync(lambda: read_status() == {"total": "waiting"}, "its time stands still")
         cause = f"for function book, which has committed sales:{select_partition(b'ada', 6)} up to offset 0 of 2"
         for command in (["status"], ["functions"], ["top", "--once"]):
             assert cause in sixfold.run_ok(*command, "--json")
             assert "waiting" in sixfold.run_ok(*command)
         with running(sixfold, *app, "run", "book", ready="assigned"):
-            eventually(lambda: read_status()["total"] == "ok", "its time advances")
-            eventually(lambda: "300" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added")
+            eventually_sync(lambda: read_status()["total"] == "ok", "its time advances")
+            eventually_sync(
+                lambda: "300" in sixfold.run("table", "get", "total", "days", "ada").stdout, "all are added"
+            )
     finally:
         sixfold.spawn("down")
 
@@ -112,10 +115,10 @@ def test_status_shows_the_functions_of_a_foreground_run_until_their_process_is_k
     sixfold.rewrite(SHOP)
     publish_sales(sixfold, app, "ada")
     with running(sixfold, *app, "run", "total", ready="assigned"):
-        eventually(lambda: read_status() == {"total": "waiting"}, "its time stands still")
+        eventually_sync(lambda: read_status() == {"total": "waiting"}, "its time stands still")
         assert "for function book" in " ".join(sixfold.run_ok("status").split())
         with running(sixfold, *app, "run", "book", ready="assigned") as upstream:
-            eventually(lambda: read_status().get("book") == "ok", "both run")
+            eventually_sync(lambda: read_status().get("book") == "ok", "both run")
             upstream.kill()
             upstream.wait()
             if platform.read_pid_namespace():

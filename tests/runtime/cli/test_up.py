@@ -22,8 +22,10 @@ import botocore.config
 import httpx
 import pytest
 from botocore.exceptions import ClientError
-from tests.runtime.cli.commands import Sixfold, eventually, read_until, terminate
+from tests.runtime.cli.commands import Sixfold, read_until, terminate
 from tests.support import leftovers
+from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus, credentials
 from sixfold.files import system_file
@@ -59,7 +61,9 @@ def read_system_file(sixfold: Sixfold) -> system_file.System:
 def client(sixfold: Sixfold) -> httpx.Client:
     """Of the operator."""
     bearer = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(sixfold.data_dir))}"}
-    return httpx.Client(base_url=read_system_file(sixfold).gateway_url, headers=bearer, trust_env=False, timeout=20)
+    return httpx.Client(
+        base_url=read_system_file(sixfold).gateway_url, headers=bearer, trust_env=False, timeout=HANG_TIMEOUT_S
+    )
 
 
 def run_doctor(sixfold: Sixfold) -> str:
@@ -128,7 +132,7 @@ def test_the_gateway_knows_the_topics_schemas_and_state_of_a_users_function(syst
         [status] = [function for function in system.json("top", "--once")["functions"] if function["name"] == "accept"]
         return (status["status"], status["attempts"], status["dead_letters"], status["lag"]) == ("ok", 2, 2, 0)
 
-    eventually(has_dead_letters, "top shows what was done")
+    eventually_sync(has_dead_letters, "top shows what was done")
     assert {"gateway", "accept"} <= set(system.run_ok("status").split())
 
 
@@ -136,7 +140,7 @@ def test_a_prefix_stops_and_starts_several_processes(system: Sixfold) -> None:
     """Health and the doctor report missing ones."""
     assert system.json("stop", "volume.storage.a") == dict.fromkeys(ZONE_A, "stopped")
     assert set(ZONE_A).isdisjoint(read_system_file(system).processes)
-    eventually(lambda: get_health(system)["status"] == "degraded", "health says degraded")
+    eventually_sync(lambda: get_health(system)["status"] == "degraded", "health says degraded")
     assert "sixfold start volume.storage.a1" in run_doctor(system)
     assert system.json("start", "volume.storage.a") == dict.fromkeys(ZONE_A, "running")
     assert "volume.storage.a1" in system.run_failing("stop", "volume.storage.x", code=2)
@@ -155,7 +159,7 @@ def test_a_killed_process_is_restarted(system: Sixfold) -> None:
         now = [get_processes(system)[name] for name in killed]
         return [(process["state"], process["restarts"]) for process in now] == [("running", 1)] * 2
 
-    eventually(are_restarted, "both run again")
+    eventually_sync(are_restarted, "both run again")
     assert (get_health(system)["status"], read_system_file(system).gateway_url) == ("ok", url)
     log = (system.data_dir / "logs" / "supervisor.log").read_text()
     assert "process_restarts" in log
@@ -168,20 +172,22 @@ def test_the_doctor_finds_a_process_that_crashes_at_each_start(system: Sixfold) 
     node_dir.rename(node_dir.with_name("moved"))
     node_dir.touch()
     system.run("start", "volume.storage.a1")
-    eventually(lambda: re.search(r"a1 has ended unexpectedly.*a1\.log", run_doctor(system), re.DOTALL), "it is found")
+    eventually_sync(
+        lambda: re.search(r"a1 has ended unexpectedly.*a1\.log", run_doctor(system), re.DOTALL), "it is found"
+    )
 
 
 def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completely(system: Sixfold) -> None:
     before = read_system_file(system)
     os.kill(before.pid, signal.SIGKILL)
-    eventually(lambda: not leftovers.find_file_holders(system.data_dir), "all others end with it")
+    eventually_sync(lambda: not leftovers.find_file_holders(system.data_dir), "all others end with it")
     assert "ended without a shutdown" in run_doctor(system)
     again = system.start("up", "--only", "iam", "--port", before.gateway_url.rpartition(":")[2])
     output, running = read_until(again, "Next"), get_processes(system)
     assert f"Sixfold is up: {len(running)} of {len(running)} processes ready" in output
     assert {process["state"] for process in running.values()} == {"running"}
     assert system.json("down") == {"stopped": True}
-    again.communicate(timeout=30)
+    again.communicate(timeout=HANG_TIMEOUT_S)
     assert again.returncode == 0
     assert not leftovers.find_file_holders(system.data_dir)
     assert not (system.data_dir / "system.json").exists()
@@ -223,7 +229,11 @@ def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Si
     (reading, writing), (terminal, slave_fd) = os.pipe(), pty.openpty()
     sixfold.rewrite(sixfold.app.read_text() + '\nprint("this is not the status")\n')
     command = [*sixfold.command, "up", "--detach", "--only", "iam", "--port", "0", "--app", str(sixfold.app)]
-    options: dict[str, Any] = {"env": {**sixfold.environment, "TERM": "xterm"}, "stderr": slave_fd, "timeout": 100}
+    options: dict[str, Any] = {
+        "env": {**sixfold.environment, "TERM": "xterm"},
+        "stderr": slave_fd,
+        "timeout": 2 * HANG_TIMEOUT_S,
+    }
     try:
         closing = ["sh", "-c", 'exec "$@" <&- 2>&-', "sh", *command]  # some callers close what they do not need
         subprocess.run(closing, pass_fds=[writing], check=True, **options)
@@ -285,10 +295,10 @@ def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(si
         totals.append(sum(map(int, counts)))
         return len(counts) == 2 and totals.count(1 + 12 + 12 + 3) >= 6
 
-    eventually(are_all_counted, "each had a part in it, and reports the counts of both")
+    eventually_sync(are_all_counted, "each had a part in it, and reports the counts of both")
     assert totals == sorted(totals), "counters never decrease"
     os.kill(read_system_file(sixfold).processes["gateway.2"], signal.SIGKILL)
-    eventually(
+    eventually_sync(
         lambda: [get_processes(sixfold)["gateway.2"][n] for n in ("state", "restarts")] == ["running", 1], "it is back"
     )
     sixfold.run_ok("stop", "gateway.1")

@@ -14,8 +14,9 @@ from unittest import mock
 import apsw
 import msgspec
 import pytest
-from tests.runtime.cli.commands import Sixfold, eventually, protect_root_key, read_until, running
+from tests.runtime.cli.commands import Sixfold, protect_root_key, read_until, running
 from tests.support import disks
+from tests.support.waiting import eventually_sync
 
 from sixfold import bus
 from sixfold.bus.embedded import integrity
@@ -40,9 +41,9 @@ def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
         running(cli, "up", "--port", "0", "--only", "backup", ready="Next"),
     ):
         cli.run_ok("volume", "append", "--data", "one")
-        eventually(lambda: any(cli.data_dir.glob("backups/default/redo/*/0*")), "a backup of the volume")
+        eventually_sync(lambda: any(cli.data_dir.glob("backups/default/redo/*/0*")), "a backup of the volume")
         cli.run_ok("backup", "start", str(store))
-        eventually(lambda: any(store.glob("system/points/0*")), "a restore point")
+        eventually_sync(lambda: any(store.glob("system/points/0*")), "a restore point")
         assert cli.json("upgrade", "--check")["readable"], "while it runs"
     shutil.copytree(cli.data_dir, copy, ignore=shutil.ignore_patterns("*.sock"))
     shutil.copytree(store, copy / "store")

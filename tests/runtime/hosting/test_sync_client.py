@@ -19,6 +19,7 @@ import httpx
 import pytest
 from tests.runtime.hosting.shop import SUFFIX_VARIABLE, Shop, create_shop
 from tests.support import buses, naming
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, wait_until_equal
 
 from sixfold.bus import Bus, TopicPartition, embedded, reader
@@ -70,7 +71,9 @@ async def test_forks_among_publishing_threads_lose_and_repeat_nothing(
 ) -> None:
     await create_topics(shop, bus_location)
     command = [sys.executable, "-W", "error", "-m", "tests.runtime.hosting.forking_script"]
-    script = await asyncio.to_thread(subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=110)
+    script = await asyncio.to_thread(
+        subprocess.run, command, cwd=ROOT, capture_output=True, text=True, timeout=2 * HANG_TIMEOUT_S
+    )
     assert script.returncode == 0, script.stderr
     assert "Traceback" not in script.stderr
     acknowledged = sorted(map(int, script.stdout.split()))
@@ -122,7 +125,7 @@ async def serve(*arguments: str) -> AsyncIterator[httpx.AsyncClient]:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     try:
         async with httpx.AsyncClient(
-            base_url=url, headers={"connection": "close"}, timeout=100, trust_env=False
+            base_url=url, headers={"connection": "close"}, timeout=2 * HANG_TIMEOUT_S, trust_env=False
         ) as http:
             yield http
         server.terminate()

@@ -18,6 +18,7 @@ from unittest import mock
 
 import pytest
 from tests.support import buses, waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.process import Process
@@ -56,7 +57,7 @@ async def run_child(tmp_path: Path, *command: str, **options: Any) -> AsyncItera
     try:
         yield supervised
     finally:
-        await asyncio.wait_for(supervised.stop(), 20)
+        await asyncio.wait_for(supervised.stop(), HANG_TIMEOUT_S)
         await supervised.close()
 
 
@@ -92,7 +93,7 @@ async def test_an_unresponsive_service_is_restarted(tmp_path: Path, monkeypatch:
     program = BLOCKS_ONCE.format(goes_on_s=1.5 * silent_s, alive_s=silent_s / 12)
     command = (sys.executable, "-c", program, str(tmp_path))
     async with run_child(tmp_path, *command, on_change=lambda child: reasons.append(child.status().reason)) as child:
-        await asyncio.wait_for(child.start(), 20)
+        await asyncio.wait_for(child.start(), HANG_TIMEOUT_S)
         await waiting.eventually(lambda: child.state is ChildState.STOPPED, "the second one has finished")
     assert child.status().restarts == 1
     assert "killed: its event loop was blocked for 2 s" in reasons
@@ -129,7 +130,7 @@ async def test_a_child_that_does_not_start_is_retried_and_reported(tmp_path: Pat
         await waiting.eventually(lambda: child.status().restarts >= 3, "several restarts")
         assert child.status().reason == "exit code 1: error: the disk is on fire"
         with pytest.raises(control.ControlError, match=r"this.child does not start; retries continue: .* on fire"):
-            await asyncio.wait_for(child.start(crashes_max=2), 20)
+            await asyncio.wait_for(child.start(crashes_max=2), HANG_TIMEOUT_S)
         restarts = child.status().restarts
         await waiting.eventually(lambda: child.status().restarts > restarts, "it is tried on")
     assert child.status().state == "stopped"
@@ -144,14 +145,14 @@ async def test_a_function_that_is_killed_at_its_start_is_restarted_with_a_delay(
     async with run_child(tmp_path, sys.executable, "-c", program) as child:
         starting = asyncio.create_task(function_processes._start(child))
         await waiting.eventually(lambda: child.status().restarts >= 2, "restarts that were due")
-    await asyncio.wait_for(starting, 20)
+    await asyncio.wait_for(starting, HANG_TIMEOUT_S)
     assert child.state is ChildState.STOPPED
 
 
 async def test_a_child_that_does_not_stop_is_killed(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     async with run_child(tmp_path, sys.executable, "-c", STUBBORN) as child:
-        await asyncio.wait_for(child.start(), 20)
+        await asyncio.wait_for(child.start(), HANG_TIMEOUT_S)
         started_s = loop.time()
     assert loop.time() - started_s >= QUICK.stop_s
 
@@ -161,7 +162,7 @@ async def test_a_failing_listener_does_not_stop_restarts(tmp_path: Path) -> None
         raise OSError(28, "No space left on device")
 
     async with run_child(tmp_path, sys.executable, "-c", SERVE, on_change=broken) as child:
-        await asyncio.wait_for(child.start(), 20)
+        await asyncio.wait_for(child.start(), HANG_TIMEOUT_S)
         pid = child.status().pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
@@ -184,7 +185,7 @@ async def test_a_process_ends_after_its_supervisor(program: str) -> None:
                 stdout=asyncio.subprocess.PIPE,
             )
         assert await supervisor_channel.wait_until_ready(supervisor_end)
-    output, _ = await asyncio.wait_for(process.communicate(), 20)
+    output, _ = await asyncio.wait_for(process.communicate(), HANG_TIMEOUT_S)
     assert b"lost" in output
 
 
@@ -291,5 +292,5 @@ async def test_a_stop_also_ends_a_start_that_waits_for_an_earlier_stop(tmp_path:
     async with run_child(tmp_path, sys.executable, "-c", SERVE) as supervised:
         await supervised.start()
         supervised.apply(ChildEvent.STOP)
-        await asyncio.wait_for(asyncio.gather(supervised.start(), supervised.stop()), 30)
+        await asyncio.wait_for(asyncio.gather(supervised.start(), supervised.stop()), HANG_TIMEOUT_S)
         assert supervised.state is ChildState.STOPPED

@@ -14,6 +14,7 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 from tests.support import waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold.supervisor import forkserver
 from sixfold.supervisor.spawn import PYTHON, ChildProcess, ExecSpawner, ForkedProcess, ForkSpawner, Launch, Spawner
@@ -157,7 +158,7 @@ async def test_processes_survive_their_fork_server(sandbox: Sandbox) -> None:
     os.kill(report["pid"], 0)
     for process in (first, second):
         process.send_signal(signal.SIGTERM)
-        assert await asyncio.wait_for(process.wait(), 20) == -signal.SIGTERM
+        assert await asyncio.wait_for(process.wait(), HANG_TIMEOUT_S) == -signal.SIGTERM
 
 
 async def test_without_a_fork_server_processes_are_executed(sandbox: Sandbox) -> None:

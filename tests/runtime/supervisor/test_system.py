@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import pytest
 from structlog import testing
 from tests.support import disks
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import Context, Event, Field, bus, errors, function, service
@@ -140,7 +141,7 @@ async def running(data_dir: Path, *capabilities: Capability, functions: Any = ()
         yield system
     finally:
         system.stopping.set()
-        await asyncio.wait_for(work, 30)
+        await asyncio.wait_for(work, HANG_TIMEOUT_S)
 
 
 def _pid(system: supervisor.Supervisor) -> int | None:

@@ -26,6 +26,7 @@ from tests.runtime.sample_events import (
 )
 from tests.support import cpu_app, leftovers
 from tests.support.cpu_app import Done, Job, many, work
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver, eventually, wait_until_equal
 
 from sixfold import Context, Event, Retry, TemporaryError, function, request_reply
@@ -97,7 +98,7 @@ async def test_a_sync_handler_never_runs_twice_at_once() -> None:
     def thread(order: Order, ctx: Context) -> None:
         steps.append(("begun", ctx.attempt))
         if ctx.attempt == 1:
-            release.wait(10)
+            release.wait(HANG_TIMEOUT_S)
         steps.append(("ended", ctx.attempt))
 
     async with Harness(thread, clock=SystemClock()) as harness:

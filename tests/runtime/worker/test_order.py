@@ -19,6 +19,7 @@ from tests.runtime.sample_events import (
     read_billed_numbers,
     recording_function,
 )
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Retry, TemporaryError, function
@@ -123,7 +124,7 @@ async def test_partitions_of_different_numbers_run_concurrently() -> None:
 
     @function(on=[Order, Payment], tables=["sums"], concurrency=8)
     async def wait(event: Order | Payment, ctx: Context) -> None:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             await barrier.wait()
 
     numbers = {select_partition(b"%d" % number, 6): number for number in range(99)}

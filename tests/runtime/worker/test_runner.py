@@ -25,6 +25,7 @@ from tests.runtime.sample_events import (
     recording_function,
     wait_until_committed,
 )
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import CLOCK, deliver, eventually, wait_until_equal
 from tests.support.wrapped import WrappedBus
 
@@ -175,7 +176,9 @@ async def test_a_halted_function_ends_its_process_only_if_it_is_alone() -> None:
         assert isinstance(task.exception(), UndeclaredEmitError)
         assert sum((await harness.bus.committed("bad")).values()) == 0
         with pytest.raises(UndeclaredEmitError):
-            await asyncio.wait_for(run_functions(harness.process, [bad], stopping=asyncio.Event()), timeout=20)
+            await asyncio.wait_for(
+                run_functions(harness.process, [bad], stopping=asyncio.Event()), timeout=HANG_TIMEOUT_S
+            )
 
 
 class Note(Event, topic="shop.orders", key="number"):

@@ -9,8 +9,9 @@ from unittest import mock
 
 import pytest
 from tests.support import naming
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.travel_app import DAY_S, Booking, SoldOutError, TourWanted, TripApproved, TripWanted, tour, travel
-from tests.support.waiting import DEADLINE_S, eventually
+from tests.support.waiting import eventually
 
 from sixfold import (
     Event,
@@ -136,7 +137,7 @@ async def test_the_starter_of_a_run_reads_the_table_only_if_the_id_was_in_use() 
 
         async def execute(trip: str, stops: int) -> int:
             handle = await harness.client.start(tour, TourWanted(trip=trip, stops=stops))
-            async with asyncio.timeout(DEADLINE_S):
+            async with asyncio.timeout(HANG_TIMEOUT_S):
                 return await handle.result(timeout_s=None)
 
         assert await execute("first", 1) == 1  # from now on, the client reads the status topic

@@ -10,6 +10,7 @@ import msgspec
 import pydantic
 import pytest
 from structlog.testing import capture_logs
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.workflow_driver import Approved, Driver, Order
 
 from sixfold import Event, PermanentError, Run, StepError, workflow
@@ -47,7 +48,7 @@ async def test_a_lone_surrogate_does_not_block_the_partition(place: str, status:
             await run.step(read)
         run.set_state(FILE_NAME, 1)
 
-    async with asyncio.timeout(30), Harness(load) as harness:
+    async with asyncio.timeout(HANG_TIMEOUT_S), Harness(load) as harness:
         await harness.publish(Order())
         description = await describe(harness, load)
     assert description.status == status
@@ -60,7 +61,7 @@ async def test_a_message_that_cannot_even_wait_leaves_only_its_run_stuck(monkeyp
         await run.receive(Approved)
 
     monkeypatch.setattr(transition.Transition, "_accept_signal", lambda self: 1 / 0)
-    async with asyncio.timeout(30), Harness(wait, allow_dead_letters=True) as harness:
+    async with asyncio.timeout(HANG_TIMEOUT_S), Harness(wait, allow_dead_letters=True) as harness:
         await harness.publish(Order())
         await harness.until_idle()
         await harness.publish(Approved())

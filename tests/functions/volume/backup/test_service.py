@@ -23,6 +23,7 @@ from tests.functions.volume.backup.sample_backups import (
 from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.support import buses, naming, waiting
 from tests.support.object_store import MemoryStore
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock, errors
@@ -121,7 +122,7 @@ async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
         await other.append_each([b"new"] * count)
         async with backing_up(other, backup()) as task:
             with pytest.raises(uploader.OtherVolumeError, match="another volume named default"):
-                async with asyncio.timeout(waiting.DEADLINE_S):
+                async with asyncio.timeout(HANG_TIMEOUT_S):
                     await task
     assert read_records(backup()) == [b"old"] * 3
 
@@ -176,7 +177,7 @@ async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
                 assert (sorted(comparison[0]), comparison[1]) == (sorted(placement.NODES), []), (
                     "what is gone is no fault"
                 )
-                replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=30.0)
+                replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=HANG_TIMEOUT_S)
                 await volume.start(replacement.replacement)
                 await nodes.watch(client, replacement, clock=CLOCK)
                 assert (await client.node_client.request(replacement.replacement)).compacted_lsn > 0

@@ -23,6 +23,7 @@ from tests.functions.volume.backup.sample_backups import (
 from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.simulation.backups import Killed, LossyStore
 from tests.support.object_store import MemoryStore
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -105,7 +106,7 @@ async def test_nodes_delete_the_log_before_a_snapshot_and_replicas_and_new_backu
         async with open_snapshots(volume).replica(
             load=load, apply=lambda point: applied.extend(point.records)
         ) as replica:
-            await replica.wait_for_lsn(31, timeout_s=60.0)
+            await replica.wait_for_lsn(31, timeout_s=HANG_TIMEOUT_S)
         assert applied[:7] == [b"state", *[bytes(2_000)] * 5, b"later"]
 
         await open_snapshots(volume, str(tmp_path / "other")).save(30, chunks(b"state"))
@@ -137,7 +138,7 @@ async def test_a_new_volume_starts_at_the_newest_usable_snapshot(tmp_path: Path,
         await again.start(*placement.NODES)
         async with again.writer(settings=in_process_cluster.LONG_TIMEOUTS) as writer, again.client() as client:
             await writer.append([b"new"])
-            replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=60.0)
+            replacement = await nodes.start_replacement(client, "a2", undo=False, timeout_s=HANG_TIMEOUT_S)
             await again.start(replacement.replacement)
             await nodes.watch(client, replacement, clock=CLOCK)
             async with backing_up(again, open_archive(tmp_path / "backups", volume="again")):

@@ -24,6 +24,7 @@ from tests.functions.volume.in_process_cluster import InProcessVolume
 from tests.functions.volume.sample_events import E1
 from tests.support import waiting
 from tests.support.object_store import MemoryStore
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold_functions.volume import client, settings
@@ -66,7 +67,7 @@ async def test_a_lost_volume_is_restored_to_an_earlier_time_and_its_survivors_ar
                 [restored] = await client.restore_volumes(new.process("restore"), str(store), at_ms)
                 assert (restored.volume, restored.last_lsn) == ("default", 3)
             with pytest.raises(client.FencedError, match="was restored under its own name"):
-                await asyncio.wait_for(survivor, waiting.DEADLINE_S)
+                await asyncio.wait_for(survivor, HANG_TIMEOUT_S)
         with pytest.raises(client.FencedError):
             await old.save(4, chunks(b"state at 4"))
         await new.start(*placement.NODES)

@@ -10,6 +10,7 @@ import pytest
 from tests.support import buses, members, naming, waiting
 from tests.support.listener import Recorder
 from tests.support.records import create_topic, publish_numbers, read_values, values
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import errors
 from sixfold.bus.base import Bus, Consumer, FencedError, NewRecord, Placement, TopicPartition
@@ -46,7 +47,7 @@ async def test_on_revoked_returns_before_another_member_gets_the_partition(bus: 
         listener.gate = asyncio.Event()
         two = bus.subscribe(names("g"), [topic])
         joining = asyncio.create_task(two.__aenter__())
-        await asyncio.wait_for(listener.revoking.wait(), 20)
+        await asyncio.wait_for(listener.revoking.wait(), HANG_TIMEOUT_S)
         (revoked,) = [numbers for event, numbers in listener.calls if event == "revoked"]
         await one.commit(offsets={TopicPartition(topic, number): 3 for number in revoked})
         if joining.done():  # a back end may let members in before they get partitions
@@ -125,7 +126,7 @@ async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, 
                 await consumer.fetch(wait_s=5)
 
     with pytest.raises(ValueError, match="own"):
-        await asyncio.wait_for(use(), waiting.DEADLINE_S)
+        await asyncio.wait_for(use(), HANG_TIMEOUT_S)
 
 
 async def test_an_error_in_on_revoked_is_raised_by_fetch_and_delays_no_rebalance(bus: Bus, names: naming.Names) -> None:
@@ -212,10 +213,10 @@ async def test_a_static_member_may_return_with_another_placement_and_other_topic
 async def test_closing_a_consumer_ends_its_fetch_and_calls_no_listener(bus: Bus, names: naming.Names) -> None:
     topic, listener = await create_topic(bus, names("t")), Recorder()
     async with waiting.member(bus, names("g"), [topic], 1, listener=listener) as consumer:
-        fetching = asyncio.create_task(consumer.fetch(wait_s=60))
+        fetching = asyncio.create_task(consumer.fetch(wait_s=60 * TIMEOUT_FACTOR))
         await asyncio.wait({fetching}, timeout=0.05)
     with contextlib.suppress(errors.SixfoldError):
-        assert await asyncio.wait_for(fetching, 5) == {}
+        assert await asyncio.wait_for(fetching, 5 * TIMEOUT_FACTOR) == {}
     await consumer.__aexit__(None, None, None)  # may be closed twice
     assert {event for event, _ in listener.calls} == {"assigned"}
     assert consumer.assignment() == frozenset()

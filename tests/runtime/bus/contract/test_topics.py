@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from tests.support import buses, naming, waiting
 from tests.support.records import create_topic, publish_numbers, read_records, read_values, values
+from tests.support.timeouts import TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold import errors
@@ -32,7 +33,7 @@ from sixfold.bus.base import (
 )
 
 DEADLINE_S = 45.0
-SOON_S = 20.0
+SOON_S = 20.0 * TIMEOUT_FACTOR
 
 
 async def test_deleting_a_topic_deletes_its_records_and_committed_offsets(bus: Bus, names: naming.Names) -> None:

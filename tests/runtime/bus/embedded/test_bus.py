@@ -13,6 +13,7 @@ import apsw
 import pytest
 from tests.runtime.bus.embedded.processes import Processes
 from tests.support.listener import Recorder
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -124,7 +125,7 @@ async def test_an_invalid_request_closes_only_its_own_connection(directory: Path
         reader, writer = await asyncio.open_unix_connection(str(embedded.get_socket_path(directory)))
         writer.write(sent)
         with contextlib.suppress(ConnectionResetError):
-            assert await asyncio.wait_for(reader.read(), 10) == b""
+            assert await asyncio.wait_for(reader.read(), HANG_TIMEOUT_S) == b""
         writer.close()
         assert await bus.topics() == {}
 

@@ -18,6 +18,7 @@ import pytest
 from tests.runtime.bus.embedded.power_loss import Disk
 from tests.support import disks
 from tests.support.records import read_records
+from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -73,7 +74,7 @@ async def test_damage_found_by_a_reader_is_reported_to_all(directory: Path) -> N
     async with (
         EmbeddedBus(directory, clock=CLOCK) as owner,
         EmbeddedBus(directory, clock=CLOCK) as other,
-        asyncio.timeout(RESPONSE_TIMEOUT_S),
+        asyncio.timeout(RESPONSE_TIMEOUT_S * TIMEOUT_FACTOR),
         other.assign([PARTITION]) as reader,
         other.assign([PARTITION]) as waiting,
     ):
@@ -159,7 +160,7 @@ async def test_damage_found_by_housekeeping_is_reported_to_all(directory: Path) 
 async def test_a_read_error_of_the_disk_is_reported_as_damage(directory: Path) -> None:
     disk, error = Disk("unreadable"), apsw.IOError("the disk does not answer")
     error.extendedresult = apsw.SQLITE_IOERR_READ  # type: ignore[attr-defined]
-    async with open_bus(directory, disk) as bus, asyncio.timeout(RESPONSE_TIMEOUT_S):
+    async with open_bus(directory, disk) as bus, asyncio.timeout(RESPONSE_TIMEOUT_S * TIMEOUT_FACTOR):
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
         for _ in range(20):  # in all more than SQLite keeps in memory
             await bus.publish([record()] * 20)

@@ -14,6 +14,7 @@ import apsw
 import pytest
 import uvloop
 from tests.support import waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.bus import embedded
@@ -181,7 +182,7 @@ def test_a_client_that_connects_while_the_owner_stops_is_disconnected(directory:
         loop.call_soon(client.connect, str(embedded.get_socket_path(directory)))
         await server.stop()
         client.setblocking(False)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_TIMEOUT_S):
             return await loop.sock_recv(client, 1)
 
     directory.mkdir()

@@ -18,6 +18,7 @@ from tests.runtime.bus.embedded.processes import Processes, owner_pid
 from tests.support import waiting
 from tests.support.listener import Recorder
 from tests.support.records import read_records
+from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -33,7 +34,7 @@ KILLS = 2
 TOPIC = program.TOPIC
 PARTITION = TopicPartition(TOPIC, 0)
 SHORT_TIMEOUT = embedded.Settings(connect_timeout_s=0.5)
-SOON_S = 10.0
+SOON_S = 10.0 * TIMEOUT_FACTOR
 """Much more than the timeout, for a busy machine."""
 
 

@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 from aiokafka import errors as kafka
 from aiokafka.protocol.metadata import MetadataRequest
-from tests.support import waiting
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
 from sixfold.bus.base import FencedError, Record, TopicPartition
@@ -82,7 +82,7 @@ async def test_a_takeover_that_hangs_does_not_block_closing(tmp_path: Path, monk
     member: Any = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()).assign([ORDERS])
     stuck = Stuck()
     member._membership._takeover_task = asyncio.create_task(stuck.stop())
-    ended, _ = await asyncio.wait({asyncio.create_task(member._membership.leave())}, timeout=5)
+    ended, _ = await asyncio.wait({asyncio.create_task(member._membership.leave())}, timeout=HANG_TIMEOUT_S)
     stuck.over.set()
     assert [task.result() for task in ended] == [None]
     assert stuck.cancelled
@@ -227,7 +227,7 @@ async def test_records_that_arrive_while_a_fetch_is_cancelled_are_returned_by_th
     inner.fetched = [FetchedBatches(ORDERS, iter([record]), inner.owned)]
     fetching = asyncio.create_task(consumer.fetch(wait_s=5))
     await asyncio.sleep(0)
-    assert inner.fetch_started.wait(waiting.DEADLINE_S)  # blocks this event loop, so the fetch cannot return yet
+    assert inner.fetch_started.wait(HANG_TIMEOUT_S)  # blocks this event loop, so the fetch cannot return yet
     fetching.cancel()
     with pytest.raises(asyncio.CancelledError):
         await fetching
