@@ -22,8 +22,10 @@ SEED ?= 1
 FAULTS_S ?= 0
 SCENARIOS ?=
 MATCH ?=
-SLOW ?= slow
-REPORTS ?= .pytest_cache
+# Only the command line sets these, so that no variable of the environment leaves tests out.
+SLOW := slow
+AREA :=
+FAILURES :=
 PYTHONS ?= 3.11 3.12 3.13 3.14
 # Each file records that the packages of one lock file are installed.
 DEMO_STAMP := $(VENV)/.installed-demo
@@ -36,7 +38,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-all test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -63,14 +65,11 @@ demo: $(DEMO_STAMP) ## Show a function, a release, a deployment, a database fail
 	@PYTHON=$(BIN)/python examples/demo.sh $(BUS)
 
 test: $(TEST_STAMP) lint types imports ## Check style, types and layers, then run the quick tests
-	$(PYTEST) -m "not containers and not slow" --junitxml=$(REPORTS)/tests.xml
-
-test-all: test test-slow ## All of `make test`, then the slow tests and those in containers
+	$(PYTEST) -m "not containers and not slow"
 
 # Most slow tests run whole systems or brokers. More than two at a time starve each other.
-test-slow: $(STAMP) ## Only the tests that `make test` leaves out
-	$(PYTEST) --numprocesses 2 -m "$(SLOW) and not containers" --junitxml=$(REPORTS)/slow.xml
-	$(BIN)/python -m pytest -m "$(SLOW) and containers" --junitxml=$(REPORTS)/containers.xml
+test-slow: $(STAMP) ## Run the slow and long tests of one area, in about ten minutes (AREA=mysql; see CONTRIBUTING.md), or of all
+	$(PYTEST) --numprocesses 2 -m "$(SLOW)" $(if $(AREA),--area $(AREA)) $(if $(FAILURES),--repeat-failed=$(FAILURES))
 
 test-core: $(TEST_STAMP) ## Only the framework's quick tests on the embedded log, the bare wheel and the tutorial
 	$(PYTEST) -m "not containers and not slow and not kafka" tests/events tests/runtime

@@ -10,12 +10,13 @@ import pwd
 import shutil
 import signal
 import textwrap
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 import structlog
+from tests.ci import areas, repeats
 from tests.support import brokers, buses, naming, programs, timeouts, users
 
 from sixfold.bus.base import Bus
@@ -30,11 +31,36 @@ if "PYTEST_XDIST_WORKER" in os.environ:
 for variable in ("SIXFOLD_BUS", "SIXFOLD_DATA_DIR"):
     os.environ.pop(variable, None)  # no test may use the developer's own system
 
+for variable in ("MAKEFLAGS", "MAKEOVERRIDES", "PYTHON"):
+    os.environ.pop(variable, None)  # a `make` that a test starts must not get the VENV of this one
+
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, the embedded log would not be the default
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a shell's background job; what tests start would inherit it, and could not be interrupted.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--area", choices=areas.NAMES, help="Run only the tests of this area.")
+    parser.addoption(
+        "--repeat-failed",
+        type=Path,
+        metavar="DIRECTORY",
+        help="Run each failed slow test once more, alone, and keep the logs of its failure in DIRECTORY.",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if directory := config.getoption("repeat_failed"):
+        config.pluginmanager.register(repeats.Repeater(directory.resolve()))
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    area = config.getoption("area")
+    if area and collection_path.is_file() and areas.find_area(collection_path) != area:
+        return True
+    return None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -75,6 +101,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     for marker in item.iter_markers("needs"):
         for program in marker.args:
             require(program)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Where CI=true, a skip is a failure, also one that a library raises."""
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
+        report.outcome = "failed"
+        report.longrepr = f"expected no skipped test where CI=true, found: {report.longrepr}"
+    return report
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

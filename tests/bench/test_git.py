@@ -48,6 +48,7 @@ def test_the_judge_of_crashes_finds_each_fault(executions: list[Execution], star
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.integrity
 async def test_crashes_lose_no_push_and_each_execution_goes_on() -> None:
     """Also no ref points to a missing object, and a build that ran twice is shown so."""
     async with running() as system, sides.ours(system) as side:

@@ -63,6 +63,7 @@ def test_checker_reports_a_key_that_two_runs_share() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_runs_keep_their_guarantees_through_kills(bus_location: buses.BusLocation) -> None:
     try:
         report = await crashes.measure(bus_location, 30, random.Random(), kills=("step", "all"))

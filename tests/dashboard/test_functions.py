@@ -35,6 +35,7 @@ async def count(record: Record, ctx: Context) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:

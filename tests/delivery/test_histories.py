@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.delivery import history
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap"), pytest.mark.integrity]
 
 STEPS: tuple[history.Step, ...] = (
     *history.FIRST_STEPS,

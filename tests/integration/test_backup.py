@@ -144,6 +144,7 @@ def new_bus(request: pytest.FixtureRequest) -> Iterator[Callable[[], str]]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.integrity
 async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
     tmp_path: Path, new_bus: Callable[[], str]
 ) -> None:

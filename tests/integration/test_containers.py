@@ -287,6 +287,7 @@ def client(stack: Stack) -> Client:
         pytest.param("c", "a", "b", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.integrity
 async def test_events_keys_and_the_volume_continue_while_a_zone_is_cut_off(
     stack: Stack, client: Client, lost: str, write_zone: str, read_zone: str
 ) -> None:

@@ -193,6 +193,7 @@ async def check_reader(read: Reader, expected: object, name: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.integrity
 async def test_a_damaged_file_gives_the_right_result_or_a_named_fault(tmp_path: Path) -> None:
     data_dir = tmp_path / "data"
     await use_system(data_dir, tmp_path / "work")

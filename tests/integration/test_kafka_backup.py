@@ -56,6 +56,7 @@ async def producer(kafka_bootstrap: str, names: naming.Names) -> AsyncIterator[A
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     system: System, cluster: buses.BusLocation, names: naming.Names, producer: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +125,7 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_record_from_the_future_is_restored(
     system: System, cluster: buses.BusLocation, names: naming.Names
 ) -> None:
@@ -146,6 +148,7 @@ async def test_a_record_from_the_future_is_restored(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:

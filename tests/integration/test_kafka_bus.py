@@ -71,6 +71,7 @@ async def test_a_broker_that_accepts_connections_may_be_slow_to_respond(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_deleted_topic_can_cause_a_partial_write(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names
 ) -> None:
@@ -147,6 +148,7 @@ async def test_the_rows_of_a_transaction_have_one_timestamp(cluster: buses.BusLo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.integrity
 async def test_a_late_member_is_fenced(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
@@ -207,6 +209,7 @@ async def test_an_error_of_a_later_join_is_raised(kafka: Bus, names: naming.Name
 
 @pytest.mark.slow
 @pytest.mark.timeout(240)
+@pytest.mark.integrity
 async def test_clients_wait_for_a_killed_broker_and_lose_nothing(java: None, tmp_path: Path) -> None:
     """For longer than the timeout of a request, and also for a topic that the producer has not used yet."""
     with brokers.local_directory() as (bootstrap, directory):

@@ -76,6 +76,7 @@ async def test_a_consumer_reads_from_the_replica_in_its_zone(
             assert fetch_ports[-1] == ports[1]
 
 
+@pytest.mark.integrity
 async def test_live_events_of_concurrent_publishers_stay_in_order_across_topics(
     cluster3: Cluster, tmp_path: Path
 ) -> None:
@@ -101,6 +102,7 @@ async def test_live_events_of_concurrent_publishers_stay_in_order_across_topics(
     assert [number for number, pair in handled.items() if pair != ["First", "Second"]] == []
 
 
+@pytest.mark.integrity
 async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a_while(
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +130,7 @@ async def test_a_position_beyond_the_end_of_a_replicated_partition_is_kept_for_a
             assert (await waiting.collect(consumer, 1))[0].offset == 0
 
 
+@pytest.mark.integrity
 async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_old_end(
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,6 +177,7 @@ async def test_published_and_committed_records_are_compressed_as_set(
         assert max(sizes) < 50_000
 
 
+@pytest.mark.integrity
 async def test_a_partition_without_replicas_is_away_with_its_zone_and_comes_back(
     cluster3: Cluster, tmp_path: Path
 ) -> None:
@@ -272,6 +276,7 @@ class Load:
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Cluster, tmp_path: Path) -> None:
     functions = [summing(Summed, "cluster-sum"), summing(SummedOnce, "cluster-sum-once", delivery="exactly-once")]
     faults: list[tuple[Callable[[Path, int], object], int]]

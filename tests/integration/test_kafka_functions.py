@@ -104,6 +104,7 @@ async def transaction(place: buses.BusLocation) -> AsyncIterator[AIOKafkaProduce
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_an_open_transaction_in_one_topic_holds_later_events_of_the_other(
     kafka: Bus, cluster: buses.BusLocation, tmp_path: Path
 ) -> None:
@@ -192,6 +193,7 @@ async def test_a_function_with_standby_gets_standby_copies(kafka: Bus, tmp_path:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_new_partitions_are_read_soon_and_from_their_beginning(kafka: Bus, tmp_path: Path) -> None:
     handled: list[int] = []
     take = recording_function("grow", handled, start=LATEST)
@@ -234,6 +236,7 @@ async def test_a_recreated_topic_is_read_from_its_beginning(kafka: Bus, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])
+@pytest.mark.integrity
 async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Path, delivery: Delivery) -> None:
     handled: list[int] = []
     deleted = asyncio.Event()
@@ -257,6 +260,7 @@ async def test_a_busy_function_reads_a_recreated_topic(kafka: Bus, tmp_path: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_handler_that_blocks_longer_than_the_session_keeps_its_partition(kafka: Bus, tmp_path: Path) -> None:
     calls: list[tuple[int, int]] = []
 

@@ -19,7 +19,7 @@ from sixfold import clock as clocks
 from sixfold.bus import TopicPartition
 from sixfold.bus.reader import read_to_end
 
-pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600), pytest.mark.integrity]
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "mirror-maker.md"
 SINGLE_BROKER = """
 replication.factor = 1

@@ -52,6 +52,7 @@ async def delete_topics(payments: Payments) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_after_a_reset_the_function_says_that_its_tables_are_ahead(
     cluster: buses.BusLocation, logs: Logs
 ) -> None:
@@ -69,6 +70,7 @@ async def test_after_a_reset_the_function_says_that_its_tables_are_ahead(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_metadata_that_was_moved_to_another_offset_is_not_used(cluster: buses.BusLocation, logs: Logs) -> None:
     payments = Payments(cluster.url, cluster.data_dir, ordering="key")
     payments.app.FAILING.add(10)
@@ -83,6 +85,7 @@ async def test_metadata_that_was_moved_to_another_offset_is_not_used(cluster: bu
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_a_table_can_be_removed_from_a_function_but_not_from_the_cluster(
     kafka: Bus, cluster: buses.BusLocation
 ) -> None:
@@ -99,6 +102,7 @@ async def test_a_table_can_be_removed_from_a_function_but_not_from_the_cluster(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_reader_without_a_group_notices_that_its_topic_was_created_again(
     kafka: Bus, names: naming.Names
 ) -> None:
@@ -130,6 +134,7 @@ async def test_a_reset_of_one_input_keeps_what_the_tables_reflect_of_another(kaf
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("repair", ["keep", "empty"])
+@pytest.mark.integrity
 async def test_tables_do_not_count_a_partition_again_because_an_offset_is_beyond_its_end(
     cluster: buses.BusLocation, repair: str
 ) -> None:
@@ -373,6 +378,7 @@ CASES = [
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_readers_continue_where_a_restored_partition_diverges(java: None, tmp_path: Path, logs: Logs) -> None:
     with brokers.local_directory(1) as (bootstrap, directory):
         disk = Disk(bootstrap, directory, tmp_path, len(CASES), logs)
@@ -387,6 +393,7 @@ async def test_readers_continue_where_a_restored_partition_diverges(java: None, 
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_no_event_is_skipped_after_an_unclean_election(java: None, tmp_path: Path, logs: Logs) -> None:
     with brokers.local_directory(3) as (bootstrap, directory):
         payments = Payments(f"kafka://{bootstrap}", tmp_path, shared_tables=["totals"])

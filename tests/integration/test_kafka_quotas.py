@@ -158,6 +158,7 @@ async def count_parcels(bootstrap: str, isolation: str) -> Counter[int]:
         ("exactly-once", False, 900),
     ],
 )
+@pytest.mark.integrity
 async def test_under_a_produce_quota_each_event_is_written_once(
     broker: quotas.Broker, bus: Bus, tmp_path: Path, delivery: Delivery, has_table: bool, parcels_per_order: int
 ) -> None:
@@ -201,6 +202,7 @@ async def test_closing_under_a_quota_leaves_no_traceback_and_no_open_transaction
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
+@pytest.mark.integrity
 async def test_a_restore_under_a_fetch_quota_outlasts_the_limit_for_joining(
     broker: quotas.Broker, bus: Bus, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -235,6 +237,7 @@ async def test_a_function_advances_under_a_request_quota(broker: quotas.Broker, 
     assert (await bus.committed(declared.name))[TopicPartition("orders", 0)] == 1
 
 
+@pytest.mark.integrity
 async def test_large_records_pass_a_slow_connection_in_both_directions(
     broker: quotas.Broker, bus: Bus, tmp_path: Path
 ) -> None:
@@ -253,6 +256,7 @@ def list_transactional_ids(bootstrap: str) -> str:
 
 
 @pytest.mark.parametrize("delivery", ["at-least-once", "exactly-once"])
+@pytest.mark.integrity
 async def test_an_expired_transactional_id_is_named_and_nothing_is_stored_twice(
     broker: quotas.Broker, bus: Bus, tmp_path: Path, caplog: pytest.LogCaptureFixture, delivery: Delivery
 ) -> None:

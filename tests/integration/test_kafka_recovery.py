@@ -86,6 +86,7 @@ async def test_every_client_finds_a_broker_that_has_a_new_address(
         assert function.log.count("action=starts") == 1, "the process was not replaced"
 
 
+@pytest.mark.integrity
 async def test_clients_follow_brokers_that_have_swapped_their_addresses(java: None, tmp_path: Path) -> None:
     """Each old address still accepts connections, as when containers get each other's IP addresses."""
     partitions = [TopicPartition("swapped", number) for number in range(2)]
@@ -186,6 +187,7 @@ async def test_a_cached_token_that_the_broker_rejects_is_replaced(
             await waiting.eventually(has_new_token, "a request has succeeded with the second token", every_s=0.2)
 
 
+@pytest.mark.integrity
 async def test_nothing_of_the_old_cluster_is_used_in_another_one_at_the_same_address(
     broker: secured.SecuredBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -122,6 +122,7 @@ async def test_a_takeover_reads_only_what_the_standby_lacks(two: TwoMembers) -> 
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_standby_is_never_behind_what_its_partition_reflects(
     two: TwoMembers, kafka: Bus, names: naming.Names
 ) -> None:

@@ -27,6 +27,7 @@ FORTY: dict[bytes, bytes | None] = {b"%02d" % number: b"old" for number in range
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [True, False])
+@pytest.mark.integrity
 async def test_a_late_row_is_not_used(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, first: bool
 ) -> None:
@@ -58,6 +59,7 @@ async def test_a_late_row_is_not_used(
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.integrity
 async def test_a_table_can_be_larger_than_memory(cluster: buses.BusLocation, kafka: Bus, names: naming.Names) -> None:
     topic, other, group = await create_topic(kafka, names("t")), await create_topic(kafka, names("u")), names("g")
     await publish_numbers(kafka, topic, 0, 2)

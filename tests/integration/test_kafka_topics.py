@@ -215,6 +215,7 @@ def test_doctor_counts_replicas(application: Application) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_a_replica_misses_no_deletion_if_tombstones_expire_early(
     kafka: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
@@ -246,6 +247,7 @@ async def test_a_replica_misses_no_deletion_if_tombstones_expire_early(
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.integrity
 async def test_compaction_leaves_the_start_at_zero_in_rebuilt_and_restarted_replicas(
     java: None, tmp_path: Path
 ) -> None:

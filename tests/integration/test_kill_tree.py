@@ -98,6 +98,7 @@ async def start_and_check(tree: ProcessTree, acknowledged: Acknowledged) -> None
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@pytest.mark.integrity
 async def test_a_killed_tree_comes_back_with_everything_that_it_acknowledged(tmp_path: Path) -> None:
     rng = random.Random(20141112)
     tree = ProcessTree(tmp_path / "data")

@@ -51,6 +51,7 @@ async def serve(
             process.kill()
 
 
+@pytest.mark.integrity
 async def test_each_order_counts_once_although_the_server_is_killed(
     bus_location: buses.BusLocation, tmp_path: Path
 ) -> None:

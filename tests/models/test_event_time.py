@@ -18,6 +18,7 @@ def test_a_seed_gives_the_same_history_twice() -> None:
 @pytest.mark.slow
 @pytest.mark.kafka
 @pytest.mark.timeout(300)
+@pytest.mark.integrity
 async def test_time_order_on_kafka_gives_the_results_of_one_outside_event_at_a_time(kafka_bootstrap: str) -> None:
     failures = await runner.run_on_kafka("event_time", range(5), kafka_bootstrap)
     if failures:

@@ -183,6 +183,7 @@ def test_a_near_timer_writes_one_row() -> None:
     ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow, pytest.mark.long])],
     indirect=True,
 )
+@pytest.mark.integrity
 async def test_a_worker_fires_the_timers_of_a_dictionary(
     bus_location: BusLocation, names: Names, ordering: Any
 ) -> None:

@@ -31,6 +31,7 @@ def test_a_seed_gives_the_same_history_twice(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.kafka
+@pytest.mark.integrity
 async def test_a_worker_on_kafka_gives_the_results_of_a_sequential_loop(kafka_bootstrap: str) -> None:
     failures = await runner.run_on_kafka("worker", range(16), kafka_bootstrap)
     if failures:

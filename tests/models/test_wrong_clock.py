@@ -380,6 +380,7 @@ SCENARIOS: list[Scenario] = [
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 @pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.integrity
 def test_a_wrong_clock_destroys_nothing_and_keeps_the_order(
     scenario: Scenario, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,73 +2,116 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
 import shutil
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
+from tests.ci import areas
 from tests.conftest import missing
 
 ROOT = Path(__file__).parents[2]
-
+CONTRIBUTING = (ROOT / "CONTRIBUTING.md").read_text()
+PASSED = dict.fromkeys(("demo", "audit", "test", "core", "slow", "containers", "simulations", "total"), "passed")
 
 # A tool that notes its call, and answers what .ci/run reads.
 TOOL = """#!/bin/sh
 echo "$(basename "$0") $*${SIXFOLD_FETCH_PROGRAMS:+ (fetched programs)}${PYTHON:+ (another Python)}" >>"$CALLS"
 case "$(basename "$0") $*" in
-  "${FAILS:-nothing}"*) printf %s "$SAYS"; exit 7 ;;
+  ${FAILS:-nothing}) printf %s "$SAYS"; exit 7 ;;
   "containers engine") echo "export DOCKER_HOST=unix:///nowhere" ;;
   "containers image") echo an-image ;;
-  "local start"*) echo 127.0.0.1:9092 ;;
+  "make test-slow"*/slow) [ -z "$UNSTABLE" ] || printf '%s\\tits-logs\\n' "$UNSTABLE" >build/ci/slow/unstable.txt ;;
 esac
 """
 
 
-def run_ci(directory: Path, **variables: str) -> tuple[int, list[str]]:
-    """The exit code of `.ci/run` with every tool of it replaced, and the calls that it made.
+class Run(NamedTuple):
+    code: int
+    calls: list[str]
+    output: str
 
-    The tool whose call starts with `FAILS` prints `SAYS` and fails.
-    """
+    @property
+    def table(self) -> dict[str, str]:
+        """The result of each stage that ran."""
+        return dict(re.findall(r"^(\w+) +(passed|FAILED) +\d+:\d\d", self.output, re.MULTILINE))
+
+
+def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
+    """Runs `.ci/run` with every tool of it replaced. A call that matches the pattern `FAILS` prints `SAYS` and fails."""
     tools, clone = directory / "bin", directory / "clone"
-    project_tools = ("tests/kafka/containers", "tests/kafka/local", ".venv/bin/python", ".venv/bin/uv")
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
-        *(clone / name for name in project_tools),
+        *(clone / name for name in ("tests/kafka/containers", "build/debian/venv/bin/uv")),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
         path.chmod(0o755)
-    (clone / ".ci").mkdir()
-    shutil.copy(ROOT / ".ci" / "run", clone / ".ci" / "run")
+    (tools / "nice").write_text('#!/bin/sh\nshift 2; exec "$@"\n')
+    (tools / "nice").chmod(0o755)
+    (clone / ".ci").mkdir(exist_ok=True)
+    script = (ROOT / ".ci" / "run").read_text()
+    # With the lowest priority, the test would wait for as long as the machine is busy.
+    (clone / ".ci" / "run").write_text(script.replace("/proc/self/autogroup", os.devnull))
     shutil.copy(ROOT / "requirements-dev.lock", clone)
     calls = directory / "calls"
+    calls.touch()
     environment = {"PATH": f"{tools}:{os.environ['PATH']}", "CALLS": str(calls), **variables}
-    result = subprocess.run([clone / ".ci" / "run"], env=environment, capture_output=True, check=False)
-    return result.returncode, calls.read_text().splitlines()
+    command = ["bash", str(clone / ".ci" / "run"), *stages]
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    return Run(result.returncode, calls.read_text().splitlines(), result.stdout + result.stderr)
 
 
-def test_a_known_vulnerability_of_a_locked_package_fails_the_checks(tmp_path: Path) -> None:
-    """No test is run then."""
-    code, calls = run_ci(tmp_path, FAILS="uv audit", SAYS="h11 0.16.0 has 1 known vulnerability")
-    assert code == 1
-    assert not [call for call in calls if call.startswith("make test")]
+def test_all_stages_but_the_long_one_run_by_default(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, PYTHON="/usr/bin/python3")
+    assert (run.code, run.table) == (0, PASSED)
+    assert re.search(r"^long +not run", run.output, re.MULTILINE)
+    assert {"make demo (fetched programs)", "make test (fetched programs)"} <= set(run.calls)
+    simulations = [call.partition(" SEEDS=500 ")[0] for call in run.calls if call.startswith("make simulate")]
+    models = ("worker", "event_time", "workflows", "failover")
+    assert simulations == [*(f"make simulate-worker MODEL={model}" for model in models), "make simulate"]
 
 
 @pytest.mark.parametrize(
-    "fails", ["make demo", "make test ", "micromamba", "make test-slow", "make simulate-worker simulate"]
+    ("fails", "stage"),
+    [
+        ("make demo", "demo"),
+        ("uv audit*", "audit"),
+        ("make test", "test"),
+        ("micromamba*", "core"),
+        ("make test-slow*/slow", "slow"),
+        ("containers image", "containers"),
+        ("make test-slow*/containers", "containers"),
+        ("*MODEL=event_time*", "simulations"),
+        ("make simulate SEEDS*", "simulations"),
+    ],
 )
-def test_a_step_that_fails_fails_the_checks(tmp_path: Path, fails: str) -> None:
-    code, calls = run_ci(tmp_path, FAILS=fails)
-    assert (code, calls[-1]) == (7, "containers stop")
+def test_a_failed_stage_fails_the_run_and_all_others_still_run(tmp_path: Path, fails: str, stage: str) -> None:
+    run = run_ci(tmp_path, FAILS=fails, SAYS="h11 0.16.0 has 1 known vulnerability")
+    assert (run.code, run.table) == (1, PASSED | {stage: "FAILED", "total": "FAILED"})
+    assert run.calls[-1] == "containers stop"
 
 
-def test_the_readmes_commands_run_first_with_the_default_python_and_fetched_programs(tmp_path: Path) -> None:
-    code, calls = run_ci(tmp_path, PYTHON="/usr/bin/python3")
-    demo, test, *_ = (call for call in calls if call.startswith("make "))
-    assert (code, demo) == (0, "make demo (fetched programs)")
-    assert re.fullmatch(r"make test REPORTS=\S+ \(fetched programs\)", test)
+def test_an_audit_without_a_network_says_so_in_the_table(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, "audit", FAILS="uv audit*")
+    assert re.search(r"^audit +passed .* NOT AUDITED", run.output, re.MULTILINE)
+
+
+def test_an_unstable_test_is_in_the_table_of_its_run_only(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, "slow", UNSTABLE="tests/test_a.py::test_b")
+    assert (run.code, run.table) == (0, {"slow": "passed", "total": "passed"})
+    assert re.search(r"UNSTABLE +tests/test_a.py::test_b; logs in its-logs", run.output)
+    assert "UNSTABLE" not in run_ci(tmp_path, "slow").output
+
+
+def test_an_unknown_stage_is_rejected_before_anything_runs(tmp_path: Path) -> None:
+    run = run_ci(tmp_path, "test", "mysql")
+    assert (run.code, run.calls) == (2, [])
+    assert "Expected one of the stages demo audit" in run.output
 
 
 def test_a_missing_service_is_a_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,3 +119,29 @@ def test_a_missing_service_is_a_failure_in_ci(monkeypatch: pytest.MonkeyPatch) -
     with pytest.raises((pytest.fail.Exception, pytest.skip.Exception)) as raised:
         missing("no Kafka")
     assert raised.type is pytest.fail.Exception
+
+
+def test_each_pattern_of_an_area_selects_tests() -> None:
+    """A pattern that a renamed file has left behind would move its tests to another area without notice."""
+    for area, patterns in areas.PATTERNS.items():
+        for pattern in patterns.split():
+            assert area in {areas.find_area(path) for path in areas.TESTS.glob(pattern)}, pattern
+
+
+def test_contributing_lists_each_area_with_its_tests() -> None:
+    rows = dict(re.findall(r"^\| `(\w+)` \|[^|]+\|([^|]+)\|", CONTRIBUTING, re.MULTILINE))
+    assert rows.keys() == set(areas.NAMES)
+    for area, patterns in areas.PATTERNS.items():
+        assert re.findall(r"`(.+?)`", rows[area]) == [pattern.replace("/*", "/") for pattern in patterns.split()]
+
+
+def test_ci_runs_the_test_of_each_guarantee() -> None:
+    page = (ROOT / "docs" / "internals" / "tests.md").read_text()
+    links = re.findall(r"\[`(test_\w+)`\]\(\.\./\.\./(tests/\S+)\.py\)", page)
+    assert len(links) == page.count("[`test_") > 0
+    for name, path in links:
+        module = importlib.import_module(path.replace("/", "."))
+        module_marks = getattr(module, "pytestmark", [])
+        marks = [*getattr(getattr(module, name), "pytestmark", [])]
+        marks += module_marks if isinstance(module_marks, list) else [module_marks]
+        assert "long" not in {mark.name for mark in marks}, f"{name} is the test of a guarantee, so CI must run it"

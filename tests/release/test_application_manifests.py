@@ -232,6 +232,7 @@ async def test_pods_handle_the_lag_that_keda_sees_and_share_the_dashboard(node: 
 @pytest.mark.needs("bwrap")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("is_importing", [False, True])
+@pytest.mark.integrity
 async def test_a_pod_stops_as_pid_1_without_root_on_a_read_only_file_system(node: Node, *, is_importing: bool) -> None:
     volumes = node.directory / "a"
     if is_importing:

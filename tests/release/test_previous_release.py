@@ -117,6 +117,7 @@ def machines(java: None, tmp_path: Path) -> Iterator[tuple[Machine, Machine]]:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_the_previous_release_and_this_one_take_over_each_others_work(machines: tuple[Machine, Machine]) -> None:
     """Tables, keys and the volume: the old one alone, both, then the new one's functions, then the old one's again."""
     old, new = machines

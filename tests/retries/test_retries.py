@@ -37,6 +37,7 @@ ORDERS = TopicPartition("orders", 0)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.long] * (name in ("merge", "deployment"))) for name in SCENARIOS]
 )
+@pytest.mark.integrity
 def test_a_failed_call_does_not_change_the_end_state(name: str, tmp_path: Path) -> None:
     sweep = Sweep(SCENARIOS[name], tmp_path)
     faults = sweep.list_faults()

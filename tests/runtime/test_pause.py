@@ -26,6 +26,8 @@ from sixfold.testing import LIMITS
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
 
+pytestmark = pytest.mark.integrity
+
 SETTINGS = dataclasses.replace(LIMITS, topics_s=0.05)
 REBUILD = Request("earliest", tables="empty")
 BOTH_BUSES = pytest.mark.parametrize(

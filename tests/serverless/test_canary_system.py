@@ -183,6 +183,7 @@ async def test_a_rollback_does_not_wait_for_a_hanging_canary(host: Host, names: 
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_releases_and_rollbacks_under_load_and_kills_lose_nothing_and_keep_the_order(tmp_path: Path) -> None:
     outcome = await releases.run_releases(tmp_path, "embedded:", releases.plan_steps(3, 4, random.Random(1)), 1)
     assert [outcome.values[name] for name in releases.VIOLATIONS] == [0, 0, 0, 0]

@@ -129,6 +129,7 @@ def read_parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
+@pytest.mark.integrity
 async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_state(shop: Shop) -> None:
     host = shop.host
     first, second = await shop.publish_version("one", LATE_IMPORTS), await shop.publish_version("two")
@@ -154,6 +155,7 @@ async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_s
     [pytest.param("embedded", marks=pytest.mark.long), pytest.param("kafka", marks=pytest.mark.kafka)],
     indirect=True,
 )
+@pytest.mark.integrity
 async def test_work_continues_after_a_kill_of_a_worker_of_its_fork_server_and_of_the_host(shop: Shop) -> None:
     """On Kafka, each wait is shorter than the session of a killed member, even of one whose name is not used again."""
     await kill_each_process(shop)

@@ -134,6 +134,7 @@ async def test_a_mapping_that_keeps_failing_shows_it(cloud: Cloud) -> None:
     await wait_for_result(cloud, mapping, "OK", "ok")
 
 
+@pytest.mark.integrity
 async def test_throttled_events_delay_no_other_function_and_all_run_later(cloud: Cloud) -> None:
     await cloud.create(Timeout=120)
     await cloud.create("other")

@@ -66,6 +66,7 @@ def wait_for_canary(project: Project) -> None:
     eventually_sync(lambda: project.describe()["releases"][0]["canary_ends_at_ms"], "the canary runs")
 
 
+@pytest.mark.integrity
 def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(sixfold: Sixfold, tmp_path: Path) -> None:
     shop = Project(sixfold, tmp_path / "shop")
     shop.file.write_text("import no_such_package")
@@ -210,7 +211,7 @@ def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_
     assert get_live(project) == (1, None)
 
 
-@pytest.mark.long
+@pytest.mark.integrity
 def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixfold: Sixfold, tmp_path: Path) -> None:
     bank = Project(sixfold, tmp_path / "bank")
     bank.write("one")
@@ -248,6 +249,7 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfold, tmp_path: Path) -> None:
     post = Project(sixfold, tmp_path / "post")
     post.write("one", f'if added.key == "invalid": {FAIL}')
@@ -268,6 +270,7 @@ def test_a_rollback_redrives_only_the_dead_letters_of_the_canary(sixfold: Sixfol
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_version_whose_workers_crash_is_undone_also_if_it_is_the_first(sixfold: Sixfold, tmp_path: Path) -> None:
     mill = Project(sixfold, tmp_path / "mill")
     sixfold.run_ok("topics", "create", "mill.added")

@@ -44,6 +44,7 @@ def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(1200)
+@pytest.mark.integrity
 def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(tmp_path: Path, bus_url: str) -> None:
     with systems.run_system(tmp_path, bus_url=bus_url) as sixfold:
         shop = Project(sixfold, tmp_path / "shop")

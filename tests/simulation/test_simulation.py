@@ -30,6 +30,7 @@ link stalled, stream of a link split""".replace("\n", " ").split(", ")
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_runs_keep_all_invariants_and_every_fault_happens_in_them() -> None:
     """A few of the seeds that `make simulate` runs."""
     hits: Counter[str] = Counter()
@@ -67,6 +68,7 @@ def test_a_seed_replays_in_another_process_exactly() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutation", sorted(MUTATIONS))
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_volume_that_is_broken_on_purpose_is_found_out(mutation: str) -> None:
     runs = (life.simulate(Plan(seed, mutation)) for seed in range(SEEDS_MAX))
     assert any(outcome.violation for outcome in runs)
@@ -74,6 +76,7 @@ def test_a_volume_that_is_broken_on_purpose_is_found_out(mutation: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 def test_the_command_counts_faults_and_shows_the_shortest_failing_run() -> None:
     args = "--seeds", "4", "--processes", "1", "--mutation", "skip-gap-fill"
     command = [sys.executable, "-m", "tests.simulation", *args]

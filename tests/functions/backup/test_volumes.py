@@ -68,6 +68,7 @@ async def create_pruned_volume(system: System) -> None:
 
 
 @pytest.mark.parametrize("kind", ["directory", pytest.param("s3", marks=pytest.mark.slow)])
+@pytest.mark.integrity
 async def test_snapshots_move_to_the_store_come_back_with_the_system_and_move_home(
     system: System, request: pytest.FixtureRequest, kind: str
 ) -> None:

@@ -101,6 +101,7 @@ def run_script(cloud: Cloud, directory: Path, script: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.needs("git-lfs")
+@pytest.mark.integrity
 def test_the_commands_of_the_page_move_a_repository(cloud: Cloud, tmp_path: Path) -> None:
     run = functools.partial(run_script, cloud, tmp_path)
     old_url = f"file://{tmp_path}/old.git"

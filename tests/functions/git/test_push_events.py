@@ -64,6 +64,7 @@ def replace_receive_pack(script: str, directory: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("web")
+@pytest.mark.integrity
 async def test_a_killed_gateway_publishes_the_event_later(
     git: Git, data_dir: Path, repositories: GitRepositories
 ) -> None:
@@ -216,6 +217,7 @@ async def test_an_invalid_response_is_harmless(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("web")
+@pytest.mark.integrity
 async def test_a_call_that_times_out_while_it_publishes_loses_no_event(git: Git, data_dir: Path, bus: Bus) -> None:
     async with local_server.serve_git(data_dir, bus, settings=GitSettings(call_timeout_s=3)) as url:
         directory = await git.create_working_copy("work", f"{url}/git/web")

@@ -59,6 +59,7 @@ async def connect(url: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_big_pack_streams_through_in_bounded_memory(git: Git, data_dir: Path) -> None:
     """In a push and in a clone."""
     async with local_server.spawn_gateway(data_dir) as (url, child):

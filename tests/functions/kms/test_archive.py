@@ -285,6 +285,7 @@ async def archiving(tmp_path: Path) -> AsyncIterator[Audited]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_the_system_archives_without_configuration_and_commands_read_the_archive(
     archiving: Audited, tmp_path: Path
 ) -> None:

@@ -75,6 +75,7 @@ async def bus(bus_location: buses.BusLocation) -> AsyncIterator[Bus]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_killed_key_service_loses_no_audit_record_and_no_key(bus_location: buses.BusLocation, bus: Bus) -> None:
     """Each reply has its record, no call has two, and every data key opens after the last kill."""
     system = build_system(bus_location, bus)
@@ -144,6 +145,7 @@ async def encrypt_until(client: Any, key: str, request_ids: set[str], stop: asyn
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bus_location", ["embedded"], indirect=True)
+@pytest.mark.integrity
 async def test_every_response_of_a_killed_gateway_is_in_the_trail(bus_location: buses.BusLocation, bus: Bus) -> None:
     """A record without a reply there may be, a reply without a record not."""
     token = credentials.read_token(credentials.bootstrap(bus_location.data_dir))

@@ -58,6 +58,7 @@ async def key_material(system: System) -> list[bytes]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_no_secret_is_in_any_record_file_or_log(
     bus_location: buses.BusLocation, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,6 +104,7 @@ def to_text(value: Any) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_no_response_contains_key_material(tmp_path: Path) -> None:
     """Not even the operator, who may make every call, gets it: keys are used where they are."""
     prefixes = ("describe", "encrypt", "generate", "get", "list", "sign")

@@ -69,6 +69,7 @@ def forget_local_snapshots(sixfold: Sixfold) -> None:
         shutil.rmtree(directory)
 
 
+@pytest.mark.integrity
 def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold: Sixfold, shop: Database) -> None:
     def moment() -> str:
         at_ms = clock.now_ms(clock.SystemClock())
@@ -104,6 +105,7 @@ def test_an_invalid_request_creates_nothing(sixfold: Sixfold, shop: Database, ar
     assert not list(sixfold.data_dir.glob("*/*-new"))
 
 
+@pytest.mark.integrity
 def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_files(
     sixfold: Sixfold, shop: Database
 ) -> None:
@@ -136,6 +138,7 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_check_replaces_a_damaged_snapshot_and_reports_a_damaged_log(sixfold: Sixfold, shop: Database) -> None:
     insert_order(shop)
     damaged, part = take_snapshot(shop), max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
@@ -187,6 +190,7 @@ def test_the_commands_of_the_documentation_work(sixfold: Sixfold, shop: Database
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_clean_stop_backs_up_the_last_commit(mariadb: debian.Programs, tmp_path: Path) -> None:
     with databases.system(tmp_path) as stopped:
         shop = databases.up(stopped, "shop")
@@ -203,6 +207,7 @@ def test_a_clean_stop_backs_up_the_last_commit(mariadb: debian.Programs, tmp_pat
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debian.Programs, tmp_path: Path) -> None:
     store, passphrase = str(tmp_path / "store"), tmp_path / "passphrase"
     private_files.write_new(passphrase, b"correct horse battery staple")

@@ -24,7 +24,7 @@ from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.binlog import START
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 KEYS = Keys(bytes(32))
 OPTIONS = ["--innodb-buffer-pool-size=32M", "--innodb-log-file-size=8M"]
 

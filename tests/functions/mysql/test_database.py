@@ -96,6 +96,7 @@ async def test_no_reader_is_sent_to_a_new_server_before_it_has_the_user(shop: Da
     assert set(routes.targets("replicas")) - set(routes.targets("primary"))
 
 
+@pytest.mark.integrity
 def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_writes(shop: Database) -> None:
     table, access = new_table(shop), shop.access
     shop.wait_until_synced()
@@ -150,6 +151,7 @@ def test_the_applications_user_sees_no_statement_of_another_user(shop: Database)
     assert gtid
 
 
+@pytest.mark.integrity
 def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(shop: Database) -> None:
     table = new_table(shop)
     shop.run(f"INSERT INTO {table} VALUES (1, REPEAT('confidential', 1500000)), (2, 'confidential')")
@@ -178,6 +180,7 @@ async def test_the_binlog_server_needs_tls_and_the_password(shop: Database) -> N
 
 
 @pytest.mark.parametrize("victim", ["MariaDB", "its process", "its process and a zone and a copy", "switch-over"])
+@pytest.mark.integrity
 def test_no_acknowledged_commit_is_lost_in_a_failover(shop: Database, victim: str) -> None:
     former = shop.primary()
     with writing(shop):
@@ -191,6 +194,7 @@ def test_no_acknowledged_commit_is_lost_in_a_failover(shop: Database, victim: st
     assert shop.primary()["epoch"] > former["epoch"]
 
 
+@pytest.mark.integrity
 def test_a_list_of_hosts_leads_to_the_primary_and_loses_no_commit_in_a_failover(shop: Database) -> None:
     (check,) = (block.text for block in Page(ROOT / "docs/services/mysql-hosts.md").blocks if block.kind == "sql")
     tls = {"ssl_ca": shop.access["ca_file"], "ssl_verify_cert": True, "ssl_verify_identity": True}
@@ -230,6 +234,7 @@ def test_a_reader_with_a_lock_on_the_replica_does_not_hold_up_its_promotion(
     assert shop.run(f"SELECT * FROM {table}") == []
 
 
+@pytest.mark.integrity
 def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Database) -> None:
     with writing(shop):
         shop.sixfold.run_ok("stop", THREE_NODES[0])
@@ -244,6 +249,7 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
 @pytest.mark.parametrize(
     ("statement", "is_rebuilt"), [("INSERT INTO {0} (id) VALUES (1)", False), ("DROP TABLE {0}", True)]
 )
+@pytest.mark.integrity
 def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
     shop: Database, statement: str, is_rebuilt: bool
 ) -> None:
@@ -268,6 +274,7 @@ def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
     assert discarded.exists() or not is_rebuilt
 
 
+@pytest.mark.integrity
 def test_a_server_does_not_trust_its_files_after_a_crash_of_its_machine(shop: Database) -> None:
     table = new_table(shop)
     name = shop.replica()["server"]
@@ -301,6 +308,7 @@ def test_replicas_can_be_added_and_removed_and_a_name_can_be_used_again(sixfold:
 
 @pytest.mark.parametrize("bus", ["embedded", pytest.param("kafka", marks=pytest.mark.kafka)])
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_database_returns_with_the_system_after_the_death_of_all_its_processes(
     bus: str, mariadb: debian.Programs, tmp_path: Path
 ) -> None:

@@ -303,6 +303,7 @@ def check_import(shop: Database, dump: bytes, path: Path, expected: dict[str, An
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_sakila_is_imported_from_its_script_and_from_mariadb_dump(
     shop: Database, mariadb: debian.Programs, sakila: bytes, tmp_path: Path
 ) -> None:
@@ -314,6 +315,7 @@ def test_sakila_is_imported_from_its_script_and_from_mariadb_dump(
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_sakila_is_imported_from_mysql_8(shop: Database, sakila: bytes, tmp_path: Path) -> None:
     home = environments.directory() / "mysql-8.4.2"
     if not (home / "bin/mysqldump").exists():
@@ -355,6 +357,7 @@ def test_a_django_project_migrates_and_passes_its_tests(shop: Database, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_the_documented_online_schema_change_loses_no_write(shop: Database) -> None:
     try:
         toolkit = debian.fetch("percona-toolkit", ("percona-toolkit", "libdbi-perl", "libdbd-mysql-perl"))

@@ -125,6 +125,7 @@ def fail_to_restore(sixfold: Sixfold, source: Database, at: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfold) -> None:
     shop = create(sixfold, "shop", replicas=1)
     shop.wait_until_synced()
@@ -151,6 +152,7 @@ def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfo
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 def test_without_a_replica_a_clone_and_the_check_find_the_gap(sixfold: Sixfold) -> None:
     solo = create(sixfold, "solo", replicas=0)
     rows = open_gap(solo)
@@ -170,6 +172,7 @@ def test_without_a_replica_a_clone_and_the_check_find_the_gap(sixfold: Sixfold) 
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfold: Sixfold) -> None:
     lone = create(sixfold, "lone", replicas=0)
     directory, process = sixfold.data_dir / "mysql/lone/servers/a", "mysql.server.lone.a"
@@ -210,6 +213,7 @@ def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfol
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_command_fails_if_every_promotion_fails(sixfold: Sixfold) -> None:
     broken = create(sixfold, "broken", replicas=0)
     with broken.connect_as_operator("a") as operator:

@@ -105,6 +105,7 @@ def hold_up_replica(shop: Database, table: str) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_the_primary_keeps_serving_until_the_target_of_a_switch_over_has_caught_up(shop: Database) -> None:
     former = shop.primary()
     with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -122,6 +123,7 @@ def test_the_primary_keeps_serving_until_the_target_of_a_switch_over_has_caught_
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_crashed_primary_that_is_ready_before_the_lagging_replica_takes_over_again(shop: Database) -> None:
     former = shop.primary()
     with contextlib.suppress(pymysql.Error), hold_up_replica(shop, "contended"):
@@ -181,6 +183,7 @@ def break_disk(directory: Path, fault: str) -> Iterator[None]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["is full", "rejects writes", "does not respond"])
+@pytest.mark.integrity
 def test_a_replica_takes_over_if_the_disk_of_the_primary_fails(own_disk: tuple[Database, Path], fault: str) -> None:
     database, directory = own_disk
     database.wait_until_synced()

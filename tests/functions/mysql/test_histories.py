@@ -20,6 +20,7 @@ def test_each_session_variable_is_classified_and_accepts_its_values(shop: Databa
             shop.run(f"SET {', '.join(f'{name} = {value}' for value in values)}")
 
 
+@pytest.mark.integrity
 def test_a_history_with_a_failover_leaves_all_servers_equal(shop: Database) -> None:
     histories = runner.Runner(shop, clocks.SystemClock())
     history = histories.create(seed=5)

@@ -91,6 +91,7 @@ def test_a_wrong_setting_is_rejected_and_nothing_is_stored(shop: Database, assig
     assert change(shop, "show") == {}
 
 
+@pytest.mark.integrity
 def test_settings_reach_all_servers_and_survive_restarts_failovers_and_clones(sixfold: Sixfold, shop: Database) -> None:
     query = "SELECT @@max_connections, @@sql_mode, @@time_zone, @@max_allowed_packet, @@innodb_ft_min_token_size"
     modes = "ANSI_QUOTES,NO_BACKSLASH_ESCAPES"

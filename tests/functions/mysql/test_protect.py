@@ -206,6 +206,7 @@ def test_each_failed_check_has_a_line_that_fixes_it(external: ExternalServer, tm
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.integrity
 def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, external: ExternalServer) -> None:
     external.restart(block("ini"))
     external.add_recorder()
@@ -272,6 +273,7 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, extern
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.integrity
 def test_a_failed_dump_and_delete_leave_no_commit_waiting_and_divergence_is_noticed(
     sixfold: Sixfold, external: ExternalServer
 ) -> None:

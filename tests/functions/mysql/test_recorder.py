@@ -77,6 +77,7 @@ async def split_at_random(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_real_stream_that_is_split_and_cut_at_random_is_stored_once_before_commits_return(
     mariadb: debian.Programs, tmp_path: Path
 ) -> None:

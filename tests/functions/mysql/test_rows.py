@@ -196,6 +196,7 @@ def as_operator(shop: Database, statements: str) -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.integrity
 def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: debian.Programs, tmp_path: Path) -> None:
     """In a system without a registry; the other tests have one."""
     page, module = Page(ROOT / "docs/services/row-events.md"), tmp_path / "orders_app.py"
@@ -212,6 +213,7 @@ def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: deb
             assert "add schema_registry to its --only" in sixfold.spawn("mysql", "rows", "add", "orders").stderr
 
 
+@pytest.mark.integrity
 def test_every_type_has_the_same_value_in_the_log_in_a_snapshot_and_in_the_class(
     shop: Database, tmp_path: Path
 ) -> None:
@@ -252,6 +254,7 @@ def test_collations_have_the_character_sets_that_mariadb_names(shop: Database) -
     assert {collation: name for collation, name in charsets.items() if columns.get_charset(collation) != name} == {}
 
 
+@pytest.mark.integrity
 def test_only_committed_changes_become_events_in_their_order(shop: Database) -> None:
     subscribe(shop, "changes")
     keep_log = "CREATE OR REPLACE TEMPORARY TABLE scratch (n INT)"  # after it, MariaDB logs what it rolls back
@@ -326,6 +329,7 @@ def read_rejections(shop: Database, table: str) -> list[DatabaseRowRejected]:
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_no_statement_changes_rows_silently(shop: Database) -> None:
     partitions = "PARTITION BY RANGE (id) (PARTITION low VALUES LESS THAN (10), PARTITION high VALUES LESS THAN (99))"
     subscribe(shop, "ddl")
@@ -369,6 +373,7 @@ def test_no_statement_changes_rows_silently(shop: Database) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_snapshot_marks_its_end_and_statements_that_reach_the_table_are_reported(shop: Database) -> None:
     def read_marks() -> list[tuple[str, str]]:
         return [(event.value["op"], event.value["source"]["snapshot"]) for event in events(shop, "marks")]
@@ -427,6 +432,7 @@ def shorten(text: str) -> str:
     return f"`{text if len(text) <= 40 else text[:30] + '…'}`"
 
 
+@pytest.mark.integrity
 def test_values_differ_from_those_of_debezium_as_the_page_says(shop: Database) -> None:
     # Other tests have the row that is rejected, and system versioning.
     cases = [case for case in DEBEZIUM["types"] if "no event" not in str(case) and "VERSIONING" not in str(case)]
@@ -463,6 +469,7 @@ def test_values_differ_from_those_of_debezium_as_the_page_says(shop: Database) -
     check_table("### Values", rows)
 
 
+@pytest.mark.integrity
 def test_changes_differ_from_those_of_debezium_as_the_page_says(shop: Database) -> None:
     def describe(key: Any, value: Any) -> str:
         return f"`{value['op'] if value else 'tombstone'}`" + "".join(f" {part}" for part in (key or {}).values())
@@ -493,6 +500,7 @@ def test_changes_differ_from_those_of_debezium_as_the_page_says(shop: Database) 
     check_table("### Changes", rows)
 
 
+@pytest.mark.integrity
 def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database) -> None:
     table, definition = "versioned", "(id INT PRIMARY KEY, n INT) WITH SYSTEM VERSIONING"
     shop.run(f"CREATE TABLE {table} {definition}", f"INSERT INTO {table} VALUES (1, 1)")
@@ -509,6 +517,7 @@ def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database) ->
     assert all(event.key == {"id": 1} for event in row_events)
 
 
+@pytest.mark.integrity
 def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Database) -> None:
     subscribe(shop, "odd", "(id SERIAL, body LONGBLOB)")
     shop.run("INSERT INTO odd VALUES (1, repeat('x', 2000000))", f"INSERT INTO odd VALUES ({2**64 - 2}, ''), (2, '')")
@@ -533,6 +542,7 @@ def test_a_change_that_cannot_be_published_is_reported_and_others_go_on(shop: Da
     assert summaries(shop, "odd")[1:] == [("r", ("2", b"y")), ("r", (str(2**64 - 2), b""))]
 
 
+@pytest.mark.integrity
 def test_a_row_with_unreadable_text_is_reported_with_its_key_and_its_neighbors_are_published(shop: Database) -> None:
     subscribe(shop, "texts", "(id VARCHAR(9) CHARSET ascii PRIMARY KEY, a TEXT CHARSET ascii, u CHAR(2) CHARSET ucs2)")
     shop.run(
@@ -573,6 +583,7 @@ def test_add_warns_of_cascades_and_explains_what_it_rejects(shop: Database) -> N
     assert "children" not in shop.sixfold.run_ok("mysql", "rows", "list")
 
 
+@pytest.mark.integrity
 def test_a_snapshot_and_the_stream_fit_while_others_write(shop: Database) -> None:
     shop.run("CREATE TABLE counter (id INT PRIMARY KEY, n INT)", "INSERT INTO counter VALUES (1, 0)")
     adding = shop.sixfold.start("mysql", "rows", "add", "counter", "--snapshot")
@@ -586,6 +597,7 @@ def test_a_snapshot_and_the_stream_fit_while_others_write(shop: Database) -> Non
     assert (op, updates) == ("r", [("u", (1, n), (1, n + 1)) for n in range(start, end)])
 
 
+@pytest.mark.integrity
 def test_no_change_is_lost_in_a_crash_and_a_failover_with_a_prepared_transaction(shop: Database) -> None:
     subscribe(shop, "crashes", "(id INT PRIMARY KEY, body TEXT)")
     large = "INSERT INTO crashes SELECT seq, repeat('x', 5000) FROM seq_1_to_1000"  # more than memory holds

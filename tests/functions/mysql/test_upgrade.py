@@ -17,7 +17,7 @@ from sixfold_functions import debian
 from sixfold_functions.mysql import versions
 from sixfold_functions.mysql.errors import VersionError
 
-pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.integrity]
 
 QUERY = "SELECT id, word, word='s', twice(id) FROM recent ORDER BY id"
 

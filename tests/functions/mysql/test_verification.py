@@ -12,7 +12,7 @@ from tests.functions.mysql.databases import Database
 from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.integrity]
 Rows = list[tuple[Any, ...]]
 
 

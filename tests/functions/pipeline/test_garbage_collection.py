@@ -242,6 +242,7 @@ async def open_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.integrity
 async def test_what_is_referenced_stays_with_its_owners_and_all_else_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

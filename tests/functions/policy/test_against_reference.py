@@ -271,6 +271,7 @@ def document(rng: random.Random, *, of_key: bool) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
     rng = random.Random(1)
     verdicts: Counter[tuple[bool, bool]] = Counter()

@@ -42,6 +42,7 @@ def sixfold(tmp_path: Path) -> Iterator[Sixfold]:
         yield cli
 
 
+@pytest.mark.integrity
 def test_the_volume_from_the_command_line(sixfold: Sixfold, tmp_path: Path) -> None:
     _appends_and_reads(sixfold)
     _follows(sixfold)
@@ -240,6 +241,7 @@ def _damage_to_a_backup_is_named(sixfold: Sixfold, tmp_path: Path) -> None:
     assert "has no backup of volume nobody" in sixfold.run_failing("volume", "verify", "--volume", "nobody", code=1)
 
 
+@pytest.mark.integrity
 def test_a_volume_that_lost_four_directories_is_deleted_and_comes_back_from_its_backup(tmp_path: Path) -> None:
     sixfold = Sixfold(tmp_path / "data")
     with running(sixfold, *UP, ready="Sixfold is up"):

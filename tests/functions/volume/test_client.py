@@ -150,6 +150,7 @@ async def test_where_no_node_holds_the_read_point_that_is_an_error_and_what_is_t
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_lost_quorum_or_an_interrupt_hides_nothing_that_was_acknowledged(volume: InProcessVolume) -> None:
     records = [f"record {number}".encode() for number in range(1, 4001)]
     await volume.start("writer")

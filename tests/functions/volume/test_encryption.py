@@ -382,6 +382,7 @@ def fill(sixfold: commands.Sixfold, volume: str, secret: bytes) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.integrity
 def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_path: Path) -> None:
     sixfold, public = commands.Sixfold(tmp_path / "data"), b"a record of the unencrypted volume"
     up = "up", "--port", "0", "--without", "deploy.agent"
@@ -410,6 +411,7 @@ def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.timeout(300)
+@pytest.mark.integrity
 def test_the_commands_of_the_page_encrypt_a_volume_whose_last_record_is_restored_after_a_stop(tmp_path: Path) -> None:
     sixfold = commands.Sixfold(tmp_path / "data")
     [script] = [block.text for block in PAGE.blocks if "kms create-key" in block.text]

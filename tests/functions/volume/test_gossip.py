@@ -196,6 +196,7 @@ def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_an_emptied_node_is_filled_by_its_peers_and_counts_once_a_writer_admits_it(aged: InProcessVolume) -> None:
     """Only a writer can say how far the volume goes."""
 

@@ -337,6 +337,7 @@ def paused(cluster: LocalCluster, *nodes: str) -> Iterator[None]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_appends_need_four_running_processes_and_the_others_catch_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

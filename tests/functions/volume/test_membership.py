@@ -402,6 +402,7 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InP
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_node_is_replaced_under_appends_and_everyone_learns_of_it(tmp_path: Path) -> None:
     """A backup and a replica that followed the old node, a replica that starts later, a scrub, a comparison."""
     directory = tmp_path / "backups"

@@ -159,6 +159,7 @@ async def trim_until_deleted(volume: InProcessVolume, writer: VolumeWriter, *, a
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_records_stay_while_a_backup_says_that_it_lacks_them(volume: InProcessVolume) -> None:
     """Over writers, and though it said so days ago."""
     await report_backup(volume, 0, days_ago=30)
@@ -174,6 +175,7 @@ async def test_records_stay_while_a_backup_says_that_it_lacks_them(volume: InPro
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_log_deletes_trimmed_records_and_nothing_else(volume: InProcessVolume) -> None:
     async def trim(before: str) -> commands.Trimmed:
         return await commands.trim_log(volume.bus, volume.name, before, registry=volume.registry, clock=CLOCK)
@@ -207,6 +209,7 @@ async def test_a_log_deletes_trimmed_records_and_nothing_else(volume: InProcessV
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_backup_or_a_replica_that_needs_deleted_records_gets_an_error(volume: InProcessVolume) -> None:
     """A backup has every record from the first on; half of one would restore nothing."""
     async with volume.writer() as writer:
@@ -231,6 +234,7 @@ async def test_a_backup_or_a_replica_that_needs_deleted_records_gets_an_error(vo
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_log_stays_as_large_as_its_rule_says(volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     """Over writers, and although a backup lacks the records: it was silent for longer than the writer waits."""
     monkeypatch.setenv("SIXFOLD_VOLUME_BACKUP_WAIT_HOURS", f"{1.0 / 3600}")
@@ -254,6 +258,7 @@ async def test_a_log_stays_as_large_as_its_rule_says(volume: InProcessVolume, mo
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_records_go_once_they_are_older_than_the_rule_says_and_none_before(volume: InProcessVolume) -> None:
     async with volume.writer() as writer:
         await append_batches(writer, 30)

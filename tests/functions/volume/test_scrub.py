@@ -86,6 +86,7 @@ async def test_a_scrub_repairs_bits_and_sectors(volume: InProcessVolume, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_damage_is_shown_until_it_can_be_repaired(volume: InProcessVolume, tmp_path: Path) -> None:
     """A file that was removed under a running node, and a flipped bit while no other node responds."""
     await volume.append_each(RECORDS)
@@ -110,6 +111,7 @@ async def test_damage_is_shown_until_it_can_be_repaired(volume: InProcessVolume,
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_damage_that_a_reader_finds_is_repaired_without_a_request(volume: InProcessVolume) -> None:
     await volume.append_each(RECORDS)
     rot(volume.directory("c1") / "00000002.seg", seed=3)
@@ -214,6 +216,7 @@ async def test_a_damaged_directory_stays_if_too_few_others_count_or_it_was_damag
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
+@pytest.mark.integrity
 async def test_full_nodes_serve_and_free_space_after_a_trim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     segment_bytes = 20_000
     in_process_cluster.collect_soon(monkeypatch, segment_bytes)

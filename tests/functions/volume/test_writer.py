@@ -333,6 +333,7 @@ async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_i
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_zone_may_stop_and_one_more_node_stops_writes_only(tmp_path: Path) -> None:
     async with (
         in_process_cluster.running(tmp_path, name="orders") as volume,

@@ -98,6 +98,7 @@ def test_a_recording_is_replayed_and_shows_changed_outputs(sixfold: Sixfold, app
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_shadow_shows_where_a_new_version_differs_and_emits_nothing(sixfold: Sixfold, app: list[str]) -> None:
     new = sixfold.data_dir.parent / "orders_2.py"
     new.write_text(ORDERS.replace("order_id=order.order_id", "order_id=order.order_id.upper()"))

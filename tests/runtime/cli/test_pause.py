@@ -15,6 +15,7 @@ from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 def test_a_running_function_is_paused_rewound_and_resumed(sixfold: Sixfold, app: list[str]) -> None:
     def has_emitted(count: int) -> bool:
         return len(sixfold.run_ok(*app, "tail", "order.accepted", "--json").splitlines()) == count

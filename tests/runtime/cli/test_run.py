@@ -98,6 +98,7 @@ def test_status_follows_a_detached_module_until_its_parent_is_killed(
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_dead_letters_can_be_listed_shown_redriven_and_dropped(sixfold: Sixfold, app: list[str]) -> None:
     [position] = sixfold.json(*app, "publish", "order.placed", "--data", ORDER.replace("5", "-5"))
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="action=dead_letter.stored"):
@@ -189,6 +190,7 @@ def wait_for_worker(process: subprocess.Popen[str]) -> tuple[str, int]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_workers_share_partitions_and_restart_after_a_crash(sixfold: Sixfold, app: list[str]) -> None:
     process = sixfold.start("run", "--workers", "2", "--member-prefix", "here", str(sixfold.app))
     pids = dict([wait_for_worker(process), wait_for_worker(process)])
@@ -356,6 +358,7 @@ async def read_dead_letters(event_bus: bus.Bus, function: str) -> Sequence[dead_
         ("render", "timeout_s=1"),
     ],
 )
+@pytest.mark.integrity
 async def test_an_event_that_kills_its_process_becomes_a_dead_letter(
     sixfold: Sixfold, images: bus.Bus, function: str, reason: str
 ) -> None:

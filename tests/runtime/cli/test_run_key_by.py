@@ -57,6 +57,7 @@ def shop(sixfold: Sixfold) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_a_join_is_right_if_each_function_runs_in_its_own_process(sixfold: Sixfold, shop: str) -> None:
     with running(sixfold, "run", shop, ready="action=ready"):
         lines = sixfold.run_ok("--app", shop, "tail", "joined", "--follow", "--count", "100", "--json").splitlines()
@@ -64,6 +65,7 @@ def test_a_join_is_right_if_each_function_runs_in_its_own_process(sixfold: Sixfo
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_a_function_that_runs_alone_knows_its_application(sixfold: Sixfold, shop: str) -> None:
     process = sixfold.start("run", f"{shop}:register")
     assert read_until(process, "forwards").endswith("forwards True\n")

@@ -261,6 +261,7 @@ def test_dry_run_shows_the_processes_and_starts_none(sixfold: Sixfold) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(sixfold: Sixfold) -> None:
     up = sixfold.start("up", "--port", "0", "--gateways", "2", "--only", "kms,iam")
     read_until(up, "Next")

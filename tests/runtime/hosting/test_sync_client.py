@@ -66,6 +66,7 @@ async def read_numbers(shop: Shop, bus: Bus) -> list[int]:
 @pytest.mark.parametrize(
     "bus_location", ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.long])], indirect=True
 )
+@pytest.mark.integrity
 async def test_forks_among_publishing_threads_lose_and_repeat_nothing(
     shop: Shop, bus_location: buses.BusLocation
 ) -> None:
@@ -137,6 +138,7 @@ async def serve(*arguments: str) -> AsyncIterator[httpx.AsyncClient]:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_django_under_gunicorn_loses_no_acknowledged_event(shop: Shop, bus_location: buses.BusLocation) -> None:
     """The master has used the client before it forks. Workers are killed, also the owner of the embedded log."""
     await create_topics(shop, bus_location)
@@ -169,6 +171,7 @@ async def test_django_under_gunicorn_loses_no_acknowledged_event(shop: Shop, bus
 
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_two_workers_of_uvicorn_share_the_partitions(shop: Shop) -> None:
     pids = set[int]()
     options = ["--workers=2", "--fd={fd}", "--no-access-log", "--timeout-worker-healthcheck=100"]

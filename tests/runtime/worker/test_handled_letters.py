@@ -59,6 +59,7 @@ class Queue:
 @pytest.mark.kafka
 @pytest.mark.slow
 @pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+@pytest.mark.integrity
 async def test_dead_letters_stay_handled_when_kafka_deletes_all_offsets(
     bus: Bus, bus_location: buses.BusLocation, names: naming.Names
 ) -> None:
@@ -81,6 +82,7 @@ async def test_dead_letters_stay_handled_when_kafka_deletes_all_offsets(
     ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow, pytest.mark.long])],
     indirect=True,
 )
+@pytest.mark.integrity
 async def test_a_mark_belongs_to_its_letter_and_is_deleted_after_it(bus: Bus, names: naming.Names) -> None:
     queue = Queue(bus, names)
     await queue.fill(range(6))
@@ -103,6 +105,7 @@ async def test_a_mark_belongs_to_its_letter_and_is_deleted_after_it(bus: Bus, na
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
+@pytest.mark.integrity
 async def test_of_two_concurrent_redrives_on_kafka_the_first_one_fails(bus: Bus, names: naming.Names) -> None:
     queue = Queue(bus, names)
     await queue.fill(range(3))

@@ -299,6 +299,7 @@ async def spawn_builder(data_dir: Path, *options: str) -> AsyncIterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("bare",)])
+@pytest.mark.integrity
 async def test_a_build_whose_builder_was_killed_is_shown_as_run_twice(tmp_path: Path, options: tuple[str, ...]) -> None:
     async with start_machine(tmp_path, builds=False) as machine:
         data_dir, work = machine.harness.data_dir, machine.create_work(f"echo ran; {WAIT}")

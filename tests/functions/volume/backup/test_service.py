@@ -53,6 +53,7 @@ def backup(tmp_path: Path) -> Backup:
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_errors_of_the_store(
     volume: InProcessVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +136,7 @@ async def test_an_invalid_retention_is_rejected(tmp_path: Path, days: str) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
     tmp_path: Path, bus_location: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:

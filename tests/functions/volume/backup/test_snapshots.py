@@ -76,6 +76,7 @@ async def test_a_snapshot_is_stored_atomically(volume: InProcessVolume, monkeypa
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_nodes_delete_the_log_before_a_snapshot_and_replicas_and_new_backups_start_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +127,7 @@ def build_backup(store: object_store.Store, *lsns: int) -> archive.Archive:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True], ids=["restored", "cloned"])
+@pytest.mark.integrity
 async def test_a_new_volume_starts_at_the_newest_usable_snapshot(tmp_path: Path, shared: bool) -> None:
     backup = build_backup(object_store.open_store(str(tmp_path / "backups")), 14, 24, 44)
     for backup_object in backup.chain.objects[:2]:

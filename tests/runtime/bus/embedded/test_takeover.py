@@ -39,6 +39,7 @@ SOON_S = 10.0 * TIMEOUT_FACTOR
 
 
 @pytest.mark.slow
+@pytest.mark.integrity
 async def test_killing_the_owner_repeatedly_loses_no_acknowledged_record(processes: Processes, directory: Path) -> None:
     for role in ("idle", "publish", "publish", "consume", "consume"):
         await processes.start(role)

@@ -1,0 +1,81 @@
+"""A failed slow test runs once more, and no other failure can pass in that way."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from tests.ci import repeats
+from tests.support.checkout import ROOT
+
+pytestmark = pytest.mark.slow
+
+CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure, pytest_runtest_makereport"
+SAMPLE = """
+import os, pathlib, pytest
+
+def count_runs(name):
+    with open(name, "a") as file:
+        file.write("x")
+    return len(pathlib.Path(name).read_text())
+
+@pytest.mark.slow
+def test_unstable(tmp_path):
+    (tmp_path / "system.log").write_text("what the system logged")
+    print("what the test printed")
+    assert count_runs("unstable") > 1
+
+@pytest.mark.slow
+def test_broken():
+    assert count_runs("broken") > 2
+
+@pytest.mark.slow
+@pytest.mark.integrity
+def test_data():
+    assert count_runs("data") > 1
+
+def test_quick():
+    assert count_runs("quick") > 1
+
+@pytest.mark.slow
+@pytest.mark.integrity
+def test_crash():
+    if count_runs("crash") == 1:
+        os._exit(1)
+
+def test_skipped():
+    count_runs("skipped")
+    raise __import__("unittest").SkipTest
+"""
+
+
+def run_sample(directory: Path, *options: str) -> int:
+    (directory / "pytest.ini").write_text("[pytest]\nmarkers =\n slow\n integrity\n")
+    (directory / "conftest.py").write_text(CONFTEST)
+    (directory / "test_sample.py").write_text(SAMPLE)
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "CI": "true"}
+    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
+    command = [sys.executable, "-m", "pytest", "--repeat-failed=failures", *options]
+    return subprocess.run(command, cwd=directory, env=environment, check=False).returncode
+
+
+def test_an_unstable_test_passes_and_is_listed_with_its_logs(tmp_path: Path) -> None:
+    assert run_sample(tmp_path, "--numprocesses=1", "-k", "test_unstable") == 0
+    nodeid, logs = (tmp_path / "failures" / repeats.UNSTABLE_FILE).read_text().removesuffix("\n").split("\t")
+    assert nodeid == "test_sample.py::test_unstable"
+    assert "what the test printed" in (Path(logs) / "call.txt").read_text()
+    assert [path.read_text() for path in Path(logs).rglob("system.log")] == ["what the system logged"]
+
+
+@pytest.mark.parametrize(("name", "runs"), [("broken", 2), ("data", 1), ("quick", 1), ("crash", 1), ("skipped", 1)])
+def test_any_other_failure_fails_the_session(tmp_path: Path, name: str, runs: int) -> None:
+    processes = 1 if name == "crash" else 0
+    assert run_sample(tmp_path, f"--numprocesses={processes}", "-k", f"test_unstable or test_{name}") == 1
+    assert len((tmp_path / name).read_text()) == runs
+
+
+def test_a_session_that_stopped_early_does_not_pass(tmp_path: Path) -> None:
+    assert run_sample(tmp_path, "--exitfirst") == 1
