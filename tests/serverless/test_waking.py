@@ -78,6 +78,7 @@ async def test_an_event_wakes_a_function_which_has_left_its_group(sleeper: Sleep
 
 
 @pytest.mark.long
+@pytest.mark.integrity
 async def test_a_function_misses_nothing_that_happens_while_the_host_is_down(sleeper: Sleeper) -> None:
     await sleeper.request("first")
     await sleeper.request("timer", delay_s=25)
@@ -107,7 +108,6 @@ async def test_transaction_markers_are_committed_and_cause_no_further_wakes(slee
     assert not any((await sleeper.bus.lag(sleeper.name, [topic])).values())
 
 
-@pytest.mark.long
 async def test_a_backlog_gets_a_second_worker(sleeper: Sleeper) -> None:
     await asyncio.gather(*(sleeper.request(str(number), number % 2, work_s=0.2) for number in range(100)))
     await sleeper.host.wait_for(
