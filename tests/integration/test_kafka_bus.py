@@ -27,6 +27,7 @@ from sixfold.bus.base import (
     BusError,
     BusRejectedError,
     BusUnavailableError,
+    FencedError,
     NewRecord,
     PartialWriteError,
     RecordTooLargeError,
@@ -87,6 +88,21 @@ async def test_a_deleted_topic_can_cause_a_partial_write(
         with pytest.raises(UnknownTopicError, match=goes):
             await bus.publish(both)
         assert await bus.offsets(TopicPartition(stays, 0)) == (0, 2)
+
+
+async def test_a_transaction_whose_input_was_deleted_is_aborted(kafka: Bus, names: naming.Names) -> None:
+    """Kafka rejects its offsets with an error that aiokafka retries forever."""
+    source = TopicPartition(await create_topic(kafka, names("source")), 0)
+    output = await create_topic(kafka, names("output"))
+    async with kafka.assign([source], group=names("g")) as consumer:
+        await kafka.delete_topic(source.topic)
+        with pytest.raises(FencedError, match=f"{source.topic}' was deleted"):
+            await consumer.commit(records=[NewRecord(output, b"aborted")], offsets={source: 1}, atomic=True)
+        await kafka.publish([NewRecord(output, b"later")])
+        # The broker itself would end the transaction only after its timeout.
+        deadline_s = KafkaSettings().transaction_timeout_s / 2
+        await waiting.wait_until_equal(lambda: kafka.in_transaction([output]), {}, deadline_s)
+    assert await read_values(kafka, output) == [b"later"]
 
 
 async def test_a_lowered_limit_can_cause_a_partial_write(

@@ -426,6 +426,11 @@ def has_open_transaction(producer: AIOKafkaProducer) -> bool:
     return bool(manager.is_in_transaction() and not manager.is_fatal_error())
 
 
+def drop_pending_offsets(producer: AIOKafkaProducer) -> None:
+    """Stops sending offsets to the open transaction. aiokafka aborts it only after the brokers have accepted them."""
+    producer._txn_manager._pending_txn_offsets.clear()
+
+
 def add_partition_to_transaction(producer: AIOKafkaProducer, partition: tuple[str, int]) -> None:
     """Adds a partition to the open transaction. aiokafka does so only when it sends a record there."""
     producer._txn_manager.maybe_add_partition_to_txn(partition)

@@ -64,7 +64,7 @@ async def reset_offsets(
             progress = changelog.Progress(sequence, dict.fromkeys(tables, sequence), texts)
             writes = [changelog.build_write(group, table, number, {}, progress) for table in tables]
             first = min(partition for partition in offsets if partition.partition == number)
-            last_offsets = await writer.run([first], [], writes, {}, {}, context.publisher)
+            last_offsets = await writer.run([first], [], writes, {}, {}, context)
             await _wait_until_readable(context, {w.log: last for w, last in zip(writes, last_offsets, strict=True)})
     finally:
         await writer.close()

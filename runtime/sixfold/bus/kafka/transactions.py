@@ -74,6 +74,10 @@ class ChangelogTruncatedError(FencedError):
     """A changelog is shorter than its writer's copy, so the transaction was aborted."""
 
 
+class InputDeletedError(FencedError):
+    """The topic of an input offset was deleted, so the transaction was aborted."""
+
+
 def is_atomic(metadata: str) -> bool:
     """Whether the offset with this metadata was committed in a transaction."""
     return metadata.partition(" ")[0] == ATOMIC_MARKER
@@ -182,17 +186,17 @@ class Transactions:
         writes: Sequence[changelog.ChangelogWrite],
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
-        publisher: producer.KafkaProducer,
+        context: ClientContext,
     ) -> list[int]:
         """Writes `outputs`, table rows (`writes`) and input `offsets` in one Kafka transaction.
 
-        Each entry of `writes` is for one changelog partition. Returns the offset of each entry's last row. `publisher`
-        knows the size limits of the topics.
+        Each entry of `writes` is for one changelog partition. Returns the offset of each entry's last row.
 
-        Raises FencedError if another member has taken over the partition. Raises BusUnavailableError after a timeout.
-        In that case, open the partition again (method `open`) to learn whether the transaction was committed.
+        Raises FencedError if another member has taken over the partition, or if an input topic was deleted. Raises
+        BusUnavailableError after a timeout. In that case, open the partition again (method `open`) to learn whether the
+        transaction was committed.
         """
-        rows = [publisher.to_row_append(write) for write in writes]
+        rows = [context.publisher.to_row_append(write) for write in writes]
         for append in rows[1:]:  # a backup recognizes the rows of one transaction by their timestamp
             append.now_ms = rows[0].now_ms
         async with self._begin(partitions, _count_bytes(outputs, writes)) as sender:
@@ -207,9 +211,17 @@ class Transactions:
                         )
                         for partition, offset in offsets.items()
                     }
-                    await sender.producer.send_offsets_to_transaction(committing, self._group)
+                    await self._send_offsets(sender.producer, committing, context.admin)
                 await sender.producer.commit_transaction()
             return last_offsets
+
+    async def _send_offsets(self, producer: Any, committing: dict[Any, Any], topic_admin: TopicAdmin) -> None:
+        """Adds offsets to the open transaction of `producer`. Raises InputDeletedError."""
+        request = producer.send_offsets_to_transaction(committing, self._group)
+        deleted = await _commit_unless_deleted(request, committing, topic_admin)
+        if deleted:
+            aiokafka_internals.drop_pending_offsets(producer)
+            raise InputDeletedError(f"the topic {min(deleted)!r} was deleted; nothing was committed")
 
     async def probe(self, partition: TopicPartition, logs: Sequence[TopicPartition], now_ms: int) -> list[int]:
         """Returns, for each changelog partition in `logs`, an offset that is above all its committed rows.
@@ -294,6 +306,26 @@ def _check_appended(writes: Sequence[changelog.ChangelogWrite], last_offsets: Se
     for write, last_offset in zip(writes, last_offsets, strict=True):
         if last_offset + 1 - len(write.rows) < write.first_offset_min:
             raise ChangelogTruncatedError(f"{write.log.topic}:{write.log.partition} has lost its last records")
+
+
+async def _commit_unless_deleted(
+    request: Coroutine[Any, Any, None], partitions: Collection[TopicPartition], topic_admin: TopicAdmin
+) -> set[str]:
+    """Runs `request`, which commits offsets of `partitions`. Returns the deleted topics for which it was cancelled."""
+    names = {partition.topic for partition in partitions}
+    task = asyncio.create_task(request)
+    try:
+        while True:
+            await asyncio.wait({task}, timeout=TOPIC_DELETED_CHECK_S)
+            if task.done():
+                task.result()
+                return set()
+            deleted = names.difference(await topic_admin.fetch_versions(names))
+            if deleted:
+                return deleted
+    finally:
+        task.cancel()
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
 
 
 async def _gather_all(coroutines: Sequence[Coroutine[Any, Any, T]]) -> list[T]:
@@ -726,9 +758,10 @@ class CommitCoordinator:
         """
         writes = [self.tables.locate(write) for write in writes]
         try:
-            last_offsets = await self._transactions.run(
-                partitions, outputs, writes, *committing, self._context.publisher
-            )
+            last_offsets = await self._transactions.run(partitions, outputs, writes, *committing, self._context)
+        except InputDeletedError:
+            self._rejoin()
+            raise
         except ChangelogTruncatedError:
             self._mark_outdated(offsets)
             raise
@@ -751,20 +784,10 @@ class CommitCoordinator:
 
     async def _commit_or_drop_deleted(self, client: Any, committing: dict[Any, Any]) -> dict[Any, Any]:
         """Commits offsets. If a topic was deleted, returns the offsets of the others, which are not committed yet."""
-        task = asyncio.create_task(client.commit(committing))
-        try:
-            while not (await asyncio.wait({task}, timeout=TOPIC_DELETED_CHECK_S))[0]:
-                versions = await self._context.admin.fetch_versions({partition.topic for partition in committing})
-                remaining = {
-                    partition: offset for partition, offset in committing.items() if partition.topic in versions
-                }
-                if len(remaining) < len(committing):
-                    return remaining
-            task.result()
+        deleted = await _commit_unless_deleted(client.commit(committing), committing, self._context.admin)
+        if not deleted:
             return {}
-        finally:
-            task.cancel()
-            task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        return {partition: offset for partition, offset in committing.items() if partition.topic not in deleted}
 
 
 def _group_by_writer(
