@@ -27,6 +27,8 @@ from cryptography.hazmat.primitives.asymmetric import padding
 from tests.support.waiting import eventually_sync
 
 REGION = "us-east-1"
+SESSION = boto3.Session()
+"""One for all accounts, because each session loads AWS's models again."""
 SLOW_S = 60
 """Cases that wait for more than this are slow: `GetKeyLastUsage` is a minute behind."""
 
@@ -101,7 +103,6 @@ class Account:
 
     def __init__(self, endpoint: str, secret: str) -> None:
         self._endpoint = endpoint
-        self._session = boto3.Session()  # one for all callers, as each session loads AWS's models again
         self._keys: dict[str, tuple[str, ...]] = {"": ("bootstrap", secret)}
 
     def client(self, service: str, session_name: str, region: str, unvalidated: bool = False) -> Any:
@@ -113,7 +114,7 @@ class Account:
             zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key, strict=False)
         )
         config = Config(parameter_validation=not unvalidated)
-        return self._session.client(service, region, endpoint_url=self._endpoint, config=config, **key_arguments)
+        return SESSION.client(service, region, endpoint_url=self._endpoint, config=config, **key_arguments)
 
     def assume(self, role: str, name: str, **options: Any) -> None:
         """Opens the session `name`."""

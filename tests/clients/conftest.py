@@ -18,7 +18,7 @@ from bench.runtime import environments
 from tests import conftest
 from tests.clients import aws_cli, peers
 from tests.functions.kms import boto_client
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import buses
 from tests.support.timeouts import HANG_TIMEOUT_S
 
@@ -61,7 +61,7 @@ def cloud(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cloud]:
     """With an issuer, and a role that may do everything with keys."""
     directory = tmp_path_factory.mktemp("cloud")
     location = buses.BusLocation("embedded:", directory / "system")
-    with start_blocking_portal() as loop, loop.wrap_async_context_manager(running_system(location)) as system:
+    with start_blocking_portal() as loop, loop.wrap_async_context_manager(run_kms(location)) as system:
         loop.call(system.create_issuer)
         loop.call(system.put_role, ROLE, ALLOWED)
         token_file = directory / "token.jwt"

@@ -17,7 +17,7 @@ import pytest
 import pytest_asyncio
 from tests.dashboard import shop
 from tests.dashboard.pages import fetch_page, find_actions, read_secret, send, sign_token, sign_token_of_role
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -67,7 +67,7 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
             if installed_capability.name in ("git", "audit", "mysql", "volume")
         ),
     ]
-    async with running_system(
+    async with run_kms(
         buses.BusLocation("embedded:", tmp_path_factory.mktemp("system")), [shop.charge], more
     ) as running:
         await running.create_issuer()

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.support import buses
 
 from sixfold.publisher import Publisher
@@ -28,7 +28,7 @@ RUNNING: list[tuple[str, dict[str, Any], dict[str, tuple[str, bool | None]]]] = 
 
 
 async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> None:
-    async with running_system(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as system:
         operator, publisher = sign_token(system), Publisher(system.process.require_bus(), source="/test")
 
         async def publish_deployment(number: int, status: str, **fields: Any) -> str:

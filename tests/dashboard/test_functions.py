@@ -11,9 +11,10 @@ from unittest import mock
 import pytest
 from tests.dashboard import shop
 from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
-from tests.functions.kms.local_system import run_workers, running_system
+from tests.functions.kms.local_system import run_kms
 from tests.support import buses, naming
 from tests.support.records import create_topic
+from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
 from sixfold import Context, Event, PermanentError, Publisher, Tumbling, function
@@ -45,7 +46,7 @@ async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
     )
     await bus.publish([NewRecord(topic, value, b"ada") for value in (b"welcome", b"unwelcome")])
     own = Process(name=name, data_dir=bus_location.data_dir, registry=TypeRegistry([shop.ReviewWanted]), bus=bus)
-    async with running_system(bus_location) as system, run_workers(own, [function]):
+    async with run_kms(bus_location) as system, run_workers(own, [function]):
         operator = sign_token(system)
 
         async def wait_for_page(page: str, *texts: str) -> object:
@@ -101,7 +102,7 @@ async def total(booked: Booked, ctx: Context) -> None:
 async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(coordinator, "WAITING_REPORT_S", 0.1)
     location = buses.BusLocation("embedded:", tmp_path)
-    async with running_system(location) as system, buses.open_bus(location) as bus:
+    async with run_kms(location) as system, buses.open_bus(location) as bus:
         await runner.create_topics(bus, [book, total])
         registry, topology = TypeRegistry([Sold, Booked]), Topology([book, total])
         own = Process(name="total", data_dir=tmp_path, registry=registry, bus=bus, topology=topology)

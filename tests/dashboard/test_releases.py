@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from tests.conftest import missing
 from tests.dashboard.pages import fetch_page, find_actions, send, sign_token, sign_token_of_role
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import browser as browsers
 from tests.support import buses
 
@@ -28,7 +28,7 @@ HOUR_MS = 3_600_000
 @pytest.fixture
 async def system(tmp_path: Path) -> AsyncIterator[System]:
     """Version 2 of `shop` is live, and version 3 is its canary in partition 4."""
-    async with running_system(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as running:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as running:
         await running.create_issuer()
         await running.process.require_bus().create_topics([TopicSpec(name="order.placed", partitions=6)])
         await store_catalog(running, now_ms(running.clock))

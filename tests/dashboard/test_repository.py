@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.support import buses
 
 from sixfold.dashboard.blocks import Document, Element, Source, Span, link
@@ -91,7 +91,7 @@ def test_a_script_without_an_extension_has_the_colours_of_its_interpreter(interp
 async def test_a_renderer_ends_at_its_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "x = 1\n" * 3000
     jobs = [create_job(text, "a.py", **limits) for limits in ({}, {"cpu_s_max": 0.001}, {"output_bytes_max": 1000})]
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
         results = await asyncio.gather(*(rendering.render(system.process, job) for job in jobs))
         assert [result is not None for result in results] == [True, False, False]
         monkeypatch.setattr(rendering, "_COMMAND", ("sleep", "600"))

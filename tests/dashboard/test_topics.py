@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.support import buses
 from tests.support.waiting import eventually
 
@@ -33,7 +33,7 @@ async def test_a_valid_event_is_published_and_is_lag_of_its_partition(
 ) -> None:
     monkeypatch.setattr(records, "PARTITIONS_MAX", 1)
     monkeypatch.setattr(lag, "ROWS_MAX", 1)
-    async with running_system(buses.BusLocation("embedded:", tmp_path), [sort_parcel]) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path), [sort_parcel]) as system:
         operator, topic_page = sign_token(system), "topics?name=dashboard.weighed"
 
         async def fetch_topic() -> Any:

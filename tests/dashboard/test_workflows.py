@@ -11,9 +11,10 @@ import pytest
 import pytest_asyncio
 from tests.conftest import missing
 from tests.dashboard.pages import fetch_page, find_actions, send, sign_token
-from tests.functions.kms.local_system import ShiftedClock, System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import browser as browsers
 from tests.support import buses
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.travel_app import DAY_S, TourWanted, TripApproved, TripWanted, tour, travel
 
 from sixfold.clock import SystemClock
@@ -43,7 +44,7 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
         clock.ahead_s = 0
         await harness.publish(TripApproved(trip="t-1"))
         await harness.until_idle()
-    async with running_system(buses.BusLocation("embedded:", directory)) as running:
+    async with run_kms(buses.BusLocation("embedded:", directory)) as running:
         yield running
 
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 import httpx
 import pytest
 import pytest_asyncio
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import buses
 
 from sixfold.files import system_file
@@ -55,7 +55,7 @@ def bucket(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> str:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
     """The key service, IAM and a gateway that commands find, with an issuer. A module's tests share it: each uses names of its own."""
-    async with running_system(buses.BusLocation("embedded:", tmp_path_factory.mktemp("system"))) as running:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path_factory.mktemp("system"))) as running:
         await running.create_issuer()
         system_file.write(running.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=running.url))
         yield running

@@ -13,8 +13,8 @@ from aiokafka import AIOKafkaProducer
 from aiokafka import TopicPartition as KafkaPartition
 from aiokafka.admin import RecordsToDelete
 from tests.functions.backup.test_backup import REGISTRY, System, records, set_up
-from tests.functions.kms.local_system import ShiftedClock
 from tests.support import brokers, buses, naming, waiting
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import errors

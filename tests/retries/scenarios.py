@@ -14,10 +14,10 @@ import msgspec
 import pytest
 from tests.functions.deploy.cloud import policy
 from tests.functions.deploy.local_system import hooks, write_files
-from tests.functions.kms.local_system import read_all
 from tests.retries.injector import Injector
 from tests.retries.sweep import Scenario, State
-from tests.retries.system import ATTEMPTS_MAX, RETRY_DELAY_S, RUN_AT_S, RejectedError, System, run_system
+from tests.retries.system import ATTEMPTS_MAX, RETRY_DELAY_S, RUN_AT_S, RejectedError, System, run_with_faults
+from tests.support.records import read_all
 
 from sixfold import errors
 from sixfold.bus import changes, open_importer
@@ -92,7 +92,7 @@ async def create_repository(system: System, files: dict[str, str]) -> Path:
 
 
 async def prepare_pull_request(directory: Path, injector: Injector) -> None:
-    async with run_system(directory, injector, GIT) as system:
+    async with run_with_faults(directory, injector, GIT) as system:
         work = await create_repository(system, {})
         await system.git("switch", "--create", "feature", cwd=work)
         await system.git.commit(work, "feature", "1")
@@ -124,14 +124,14 @@ async def read_git_state(system: System) -> State:
 
 async def push(directory: Path, injector: Injector) -> State:
     """One push updates the branch of a pull request, creates a branch, and deletes another."""
-    async with run_system(directory, injector, GIT) as system:
+    async with run_with_faults(directory, injector, GIT) as system:
         async with injector.armed():
             await system.push(directory / "work", "web", "feature", "feature:refs/heads/new", ":refs/heads/obsolete")
         return await read_git_state(system)
 
 
 async def merge(directory: Path, injector: Injector) -> State:
-    async with run_system(directory, injector, GIT) as system:
+    async with run_with_faults(directory, injector, GIT) as system:
         async with injector.armed():
             await system.call("codecommit", "MergePullRequestByThreeWay", pullRequestId="1", repositoryName="web")
         return await read_git_state(system)
@@ -197,7 +197,7 @@ async def read_deployments(system: System) -> State:
 
 
 async def prepare_deployment(directory: Path, injector: Injector) -> None:
-    async with run_system(directory, injector, DEPLOY) as system:
+    async with run_with_faults(directory, injector, DEPLOY) as system:
         await create_deployment_group(system)
         bundle.pack(write_files(directory / "revision", REVISION), directory / "revision.tar.gz")
         application = (await system.call("codedeploy", "GetApplication", applicationName="web"))["application"]
@@ -208,7 +208,7 @@ async def prepare_deployment(directory: Path, injector: Injector) -> None:
 
 async def run_deployment(directory: Path, injector: Injector) -> State:
     location = {"bucket": owners.BUCKET, "key": (directory / "digest").read_text(), "bundleType": "tgz"}
-    async with run_system(directory, injector, DEPLOY) as system:
+    async with run_with_faults(directory, injector, DEPLOY) as system:
 
         async def has_ended() -> bool:
             history = await deploy_client.read_history(system.process)
@@ -223,7 +223,7 @@ async def run_deployment(directory: Path, injector: Injector) -> State:
 
 
 async def prepare_pipeline(directory: Path, injector: Injector) -> None:
-    async with run_system(directory, injector, PIPELINE) as system:
+    async with run_with_faults(directory, injector, PIPELINE) as system:
         await create_deployment_group(system)
         await create_repository(system, {**REVISION, "pipeline.yaml": PIPELINE_FILE})
         await asyncio.sleep(1.0)
@@ -231,7 +231,7 @@ async def prepare_pipeline(directory: Path, injector: Injector) -> None:
 
 async def run_pipeline(directory: Path, injector: Injector) -> State:
     """A new branch starts an execution, which builds an artifact and deploys it."""
-    async with run_system(directory, injector, PIPELINE) as system:
+    async with run_with_faults(directory, injector, PIPELINE) as system:
         main = await system.call("codecommit", "GetBranch", repositoryName="web", branchName="main")
         branch = {"repositoryName": "web", "branchName": "release", "commitId": main["branch"]["commitId"]}
 
@@ -256,7 +256,7 @@ async def run_pipeline(directory: Path, injector: Injector) -> State:
 
 
 async def prepare_key(directory: Path, injector: Injector) -> None:
-    async with run_system(directory, injector, KMS) as system:
+    async with run_with_faults(directory, injector, KMS) as system:
         key_id = (await system.call("kms", "CreateKey"))["KeyMetadata"]["KeyId"]
         encrypted = await system.call("kms", "Encrypt", KeyId=key_id, Plaintext=b"before")
         (directory / "key").write_text(key_id)
@@ -267,7 +267,7 @@ async def prepare_key(directory: Path, injector: Injector) -> None:
 async def rotate_key(directory: Path, injector: Injector) -> State:
     """Rotates a key, and encrypts with its new material."""
     key_id, old_blob = (directory / "key").read_text(), (directory / "ciphertext").read_bytes()
-    async with run_system(directory, injector, KMS) as system:
+    async with run_with_faults(directory, injector, KMS) as system:
         async with injector.armed():
             await system.call("kms", "RotateKeyOnDemand", KeyId=key_id)
             new_blob = (await system.call("kms", "Encrypt", KeyId=key_id, Plaintext=b"after"))["CiphertextBlob"]
@@ -288,7 +288,7 @@ async def is_audited(system: System, operation: str) -> bool:
 
 
 async def prepare_user(directory: Path, injector: Injector) -> None:
-    async with run_system(directory, injector, KMS) as system:
+    async with run_with_faults(directory, injector, KMS) as system:
         document = policy({"Action": "kms:ListKeys", "Resource": "*"})
         await system.call("iam", "CreateUser", UserName="ada", Tags=[{"Key": "team", "Value": "web"}])
         await system.call("iam", "PutUserPolicy", UserName="ada", PolicyName="own", PolicyDocument=document)
@@ -300,7 +300,7 @@ async def prepare_user(directory: Path, injector: Injector) -> None:
 
 
 async def rename_user(directory: Path, injector: Injector) -> State:
-    async with run_system(directory, injector, KMS) as system:
+    async with run_with_faults(directory, injector, KMS) as system:
         call = functools.partial(system.call, "iam")
         async with injector.armed():
             with ignore_rejection("NoSuchEntity"):
@@ -325,7 +325,7 @@ async def prepare_backup(directory: Path, injector: Injector) -> None:
         root_key.create(data_dir, passphrase=PASSPHRASE, cost=root_key.Cost(memory_kib=64, iterations=1, lanes=1))
         url = (directory / "store").as_uri()
         settings.write(data_dir, settings.SystemBackupSettings(url=url, started_ms=0, retention_days=2))
-        async with run_system(directory, injector, (iam,)) as system:
+        async with run_with_faults(directory, injector, (iam,)) as system:
             backup = BackupService(system.process, Vault(data_dir, system.process.clock))
             write_files(data_dir / "app", {"changed": "1", "old/deleted": "1"})
             assert await backup.step(), backup.status.problem

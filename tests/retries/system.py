@@ -1,4 +1,4 @@
-"""The gateway and the functions of some capabilities on virtual time, and clients that repeat a failed request."""
+"""Clients that repeat a failed request, for a system on virtual time."""
 
 from __future__ import annotations
 
@@ -7,33 +7,26 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import random
-import socket
 import urllib.parse
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import botocore.parsers
 import botocore.serialize
 import httpx
-import uvicorn
 from tests.functions.git.git_client import Git, GitFailedError
-from tests.functions.kms.local_system import read_all, with_short_window
 from tests.retries.injector import Injector
+from tests.support.records import read_all
+from tests.support.system import run_system
 from tests.support.waiting import eventually
 
 from sixfold import credentials, key_by, sigv4
 from sixfold.capability import Capability
-from sixfold.catalog import Catalog, load_functions
-from sixfold.gateway.app import create_app
 from sixfold.gateway.aws import account, service
 from sixfold.process import Process
-from sixfold.schema_registry.resolver import open_schemas
 from sixfold.testing import simulation
-from sixfold.topology import Topology
-from sixfold.worker import runner
 from sixfold.worker.dead_letters import parse_dead_letter
 from sixfold_events import Event, cloudevents
 
@@ -52,18 +45,6 @@ WAIT_S_MAX = 120.0
 
 class RejectedError(AssertionError):
     """An AWS API responded with an error."""
-
-
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        yield
-
-    async def main_loop(self) -> None:
-        """Waits for the end without uvicorn's ten ticks a second."""
-        await self.stopping.wait()
-
-    stopping: asyncio.Event
 
 
 @dataclasses.dataclass
@@ -162,49 +143,15 @@ class System:
 
 
 @contextlib.asynccontextmanager
-async def run_system(
+async def run_with_faults(
     directory: Path, injector: Injector, capabilities: tuple[Capability, ...]
 ) -> AsyncIterator[System]:
-    """Runs a system on `directory/data`.
-
-    The gateway and each function have their own `Process`. Otherwise timing would decide which of them opens a view.
-    """
-    data_dir, catalog = directory / "data", Catalog(capabilities)
-    is_new = not (data_dir / "bus").exists()
-    clock = simulation.VirtualClock(PREPARED_AT_S if is_new else RUN_AT_S)
-    credentials.bootstrap(data_dir)
-    functions = key_by.expand([with_short_window(spec) for served in capabilities for spec in load_functions(served)])
-    async with simulation.open_bus(data_dir, clock) as bus, contextlib.AsyncExitStack() as stack:
-        create_process = functools.partial(Process, data_dir=data_dir, registry=catalog.registry, clock=clock)
-        test = create_process(name="test", bus=bus)
-        gateway = create_process(name="gateway", bus=injector.wrap_bus(bus))
-        topology = Topology(functions)
-        workers = [
-            create_process(name=function.name, bus=injector.wrap_bus(bus), topology=topology, stopping=gateway.stopping)
-            for function in functions
-        ]
-        for process in (test, gateway, *workers):
-            stack.push_async_callback(process.resources.close)
-        if is_new:
-            await bus.create_topics(catalog.topics)
-            await runner.create_topics(bus, functions, catalog.topics)
-        schemas = await test.resources.get(open_schemas)
-        await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
-
-        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        app = injector.wrap_app(create_app(gateway, capabilities, url))
-        server = _Server(uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, ws="none"))
-        server.stopping = gateway.stopping
-        tasks = [asyncio.create_task(server.serve([listener]))]
-        for function, process in zip(functions, workers, strict=True):
-            function_runner = runner.FunctionRunner(function, process, rng=random.Random(0), bus_clock=clock)
-            tasks.append(asyncio.create_task(function_runner.run(process.stopping)))
-        transport = httpx.ASGITransport(app, raise_app_exceptions=False)
-        try:
-            await asyncio.sleep(1.0)
-            async with httpx.AsyncClient(transport=transport, base_url=url, trust_env=False) as http:
-                yield System(test, injector, http, url, [function.dead_letter_topic for function in functions])
-        finally:
-            gateway.stopping.set()
-            await asyncio.gather(*tasks)
+    """Runs a system on `directory/data`. The first run is the preparation, and later runs start at `RUN_AT_S`."""
+    data_dir = directory / "data"
+    clock = simulation.VirtualClock(RUN_AT_S if (data_dir / "bus").exists() else PREPARED_AT_S)
+    async with run_system(capabilities, data_dir, clock=clock, injector=injector) as running:
+        url = running.gateway.url
+        dead_letter_topics = [function.dead_letter_topic for function in key_by.expand(running.functions)]
+        transport = httpx.ASGITransport(running.gateway.app, raise_app_exceptions=False)
+        async with httpx.AsyncClient(transport=transport, base_url=url, trust_env=False) as http:
+            yield System(running.process, injector, http, url, dead_letter_topics)

@@ -16,13 +16,13 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from tests.functions.kms.local_system import System, document, run_workers, running_system
+from tests.functions.kms.local_system import System, document, run_kms
 from tests.support import buses
+from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
 from sixfold import credentials
 from sixfold.aws_lambda.api import RUNTIME
-from sixfold.catalog import LAMBDA
 from sixfold.files import system_file
 from sixfold.functions import AnyFunction
 from sixfold_functions.serverless import handlers
@@ -149,7 +149,7 @@ async def open_cloud(directory: Path, functions: Sequence[AnyFunction] = ()) -> 
         events = (*capability.events, "sixfold_events.types.system")
         api_only = dataclasses.replace(capability, handlers=None, events=events)
         location = buses.BusLocation("embedded:", directory)
-        system = await stack.enter_async_context(running_system(location, functions, (LAMBDA, api_only)))
+        system = await stack.enter_async_context(run_kms(location, functions, [api_only]))
         process = system.process
         system_file.write(directory, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         host = dataclasses.replace(process, stopping=asyncio.Event())

@@ -46,7 +46,9 @@ def open_bus(place: BusLocation, clock: clocks.Clock | None = None) -> Bus:
     from sixfold.bus import embedded as embedded_settings
     from sixfold.bus.embedded import bus as embedded
 
-    quick = embedded_settings.Settings(housekeeping_s=0.1, catch_up_s=0, tombstone_ms=500, dirty_age_max_ms=200)
+    quick = embedded_settings.Settings(
+        housekeeping_s=0.1, catch_up_s=0, tombstone_ms=500, dirty_age_max_ms=200, synchronous="OFF"
+    )
     place.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     ClockGuard(place.data_dir, clock).confirm()  # so that records with old timestamps expire
     return embedded.EmbeddedBus(place.data_dir / "bus", clock=clock, settings=quick)

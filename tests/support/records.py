@@ -78,3 +78,12 @@ async def build_changelog_records(
         for share in writes
         for key, value in share.rows.items()
     ]
+
+
+async def read_all(bus: Bus, topic: str) -> list[Record]:
+    """All records, one partition after the other."""
+    partitions = [TopicPartition(topic, number) for number in range((await bus.topics())[topic].partitions)]
+    async with bus.assign(partitions) as consumer:
+        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
+        records = [record async for batch in batches for record in batch]
+    return sorted(records, key=lambda record: (record.partition, record.offset))

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import System, running_system
+from tests.functions.deploy.local_system import System, run_deploy
 
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files.lock import FileLock, LockHeldError
@@ -23,7 +23,7 @@ from sixfold_functions.git.api.service import CODECOMMIT
 
 @pytest.fixture
 async def system(tmp_path: Path) -> AsyncIterator[System]:
-    async with running_system(tmp_path / "data") as running:
+    async with run_deploy(tmp_path / "data") as running:
         yield running
 
 

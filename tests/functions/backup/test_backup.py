@@ -17,8 +17,8 @@ from unittest import mock
 
 import pytest
 from examples.demo.system import Shell, StepError
-from tests.functions.kms.local_system import ShiftedClock
 from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 from tests.functions.backup.test_backup import System, running, set_up
-from tests.functions.kms.local_system import ShiftedClock
 from tests.functions.volume import in_process_cluster
 from tests.functions.volume.backup import sample_backups
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks

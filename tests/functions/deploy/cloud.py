@@ -18,7 +18,7 @@ import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from botocore.exceptions import ClientError
 from tests.clients.cases import REGION, Account
-from tests.functions.deploy.local_system import System, hooks, running_system
+from tests.functions.deploy.local_system import System, hooks, run_deploy
 from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
@@ -151,6 +151,6 @@ def running_cloud(data_dir: Path) -> Iterator[Cloud]:
             settings.AGENT_TIMEOUT_VARIABLE, "3600"
         )  # a deployment to an instance without an agent stays in progress
         loop = stack.enter_context(start_blocking_portal())
-        system = stack.enter_context(loop.wrap_async_context_manager(running_system(data_dir, identity)))
+        system = stack.enter_context(loop.wrap_async_context_manager(run_deploy(data_dir, identity)))
         account = Account(system.url, credentials.read_token(credentials.bootstrap(data_dir)))
         yield Cloud(system, loop, account, port)

@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 from tests.conftest import missing
 from tests.functions.deploy.cloud import Cloud, running_cloud
-from tests.functions.deploy.local_system import System, running_system
+from tests.functions.deploy.local_system import System, run_deploy
 
 from sixfold.errors import UsageError
 from sixfold_functions.deploy.traffic import service
@@ -26,7 +26,7 @@ def needs_haproxy() -> None:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
     """A system without agents. A module's tests share it: each has instances and deployments of its own."""
-    async with running_system(tmp_path_factory.mktemp("system") / "data") as running:
+    async with run_deploy(tmp_path_factory.mktemp("system") / "data") as running:
         yield running
 
 

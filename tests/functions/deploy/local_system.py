@@ -1,4 +1,4 @@
-"""A whole system for deployments: embedded bus, functions in their workers, a gateway on real uvicorn, real agents."""
+"""Real agents and clients of a system with deployments, and sample revisions."""
 
 from __future__ import annotations
 
@@ -10,28 +10,23 @@ import os
 import re
 import shutil
 import signal
-import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
-import uvicorn
-from tests.functions.kms.local_system import with_short_window
+from tests.support.http_clients import NO_CERTIFICATES
+from tests.support.system import GatewayServer, run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials
-from sixfold.bus import open_bus
 from sixfold.capability import Capability
-from sixfold.catalog import Catalog, load_functions
 from sixfold.files import content_store, system_file
-from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.telemetry import logs
-from sixfold.worker import runner
 from sixfold_events import Event
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentFinished, DeploymentRequested
 from sixfold_functions.deploy import client, registration, signed_command
@@ -42,42 +37,6 @@ from sixfold_functions.iam.capability import capability as identity
 
 E = TypeVar("E", bound=Event)
 READY = re.compile(r"^ready$|action=ready\b", re.MULTILINE)
-
-
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self):  # type: ignore[no-untyped-def]
-        yield
-
-
-class GatewayServer:
-    """The gateway: it may be stopped and started again on the same port."""
-
-    def __init__(self, process: Process, served: Sequence[Capability]) -> None:
-        self._process = process
-        self._served = served
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            self._port: int = listener.getsockname()[1]
-        self.url = f"http://127.0.0.1:{self._port}"
-
-    async def open(self) -> None:
-        functions = self._process
-        self.process = Process(
-            name="gateway", data_dir=functions.data_dir, registry=functions.registry, bus=functions.require_bus()
-        )
-        listening = socket.create_server(("127.0.0.1", self._port))
-        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or each response waits for a delayed ACK
-        app = create_app(self.process, self._served, self.url)
-        config = uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, timeout_graceful_shutdown=2)
-        self._server = _Server(config)
-        self._serving = asyncio.create_task(self._server.serve(sockets=[listening]))
-        await eventually(lambda: self._server.started, "the gateway serves")
-
-    async def close(self) -> None:
-        self.process.stopping.set()
-        self._server.should_exit = True
-        await self._serving
-        await self.process.resources.close()
 
 
 @dataclasses.dataclass
@@ -98,7 +57,9 @@ class System:
         """A client that shows an instance's credential. The instance joins `fleet` with its first poll."""
         token = credentials.read_token(registration.ensure_credential(self.data_dir, instance, fleet))
         headers = {"Authorization": f"Bearer {token}"}
-        return httpx.AsyncClient(base_url=self.url, trust_env=False, headers=headers, timeout=HANG_TIMEOUT_S)
+        return httpx.AsyncClient(
+            base_url=self.url, trust_env=False, headers=headers, timeout=HANG_TIMEOUT_S, verify=NO_CERTIFICATES
+        )
 
     def directory(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance
@@ -218,27 +179,16 @@ def hooks(timeout_s: int = 600, /, **scripts: str) -> dict[str, str]:
 
 
 @contextlib.asynccontextmanager
-async def running_system(data_dir: Path, *others: Capability) -> AsyncIterator[System]:
-    """A system on a new data directory, with other capabilities if wanted; what it started is gone afterwards."""
+async def run_deploy(data_dir: Path, *others: Capability) -> AsyncIterator[System]:
+    """Runs deployments and the capabilities `others`. Agents that the test has started end with the block."""
     logs.to_terminal(level=logging.WARNING, include_stdlib=False)  # not to the standard output of a command under test
-    credentials.bootstrap(data_dir)
-    catalog = Catalog((capability, identity, *others))  # where instances have roles is read with every command
-    async with open_bus("embedded:", data_dir=data_dir) as bus:
-        await bus.create_topics(catalog.topics)
-        process = Process(name="test", data_dir=data_dir, registry=catalog.registry, bus=bus)
-        specs = [with_short_window(spec) for served in (capability, *others) for spec in load_functions(served)]
-        functions = asyncio.create_task(
-            runner.run_functions(process, specs, stopping=process.stopping, topics=catalog.topics)
-        )
-        gateway = GatewayServer(process, (capability, *others))
-        await gateway.open()
-        system = System(process, gateway, data_dir)
+    capabilities = [capability, *others]
+    if identity not in others:  # each command reads the roles of instances from its topics
+        capabilities.append(dataclasses.replace(identity, handlers=None, routes=None))
+    async with run_system(capabilities, data_dir, shares_process=False) as running:
+        system = System(running.process, running.gateway, data_dir)
         try:
             yield system
         finally:
             for instance in list(system.agents):
                 await system.kill_agent(instance, signal.SIGTERM)
-            await gateway.close()
-            process.stopping.set()
-            await functions
-            await process.resources.close()

@@ -360,14 +360,14 @@ async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failur
 async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(deployed_system: System) -> None:
     sent = await send(deployed_system, hooks(AfterInstall=WAITS))
     await sent.script()
-    await deployed_system.gateway.close()
+    await deployed_system.gateway.stop()
     try:
         (sent.root / f"{sent.command.deployment_id}.go").touch()
         ended = f'ended", "command": "{sent.command.group_id}/{sent.command.command_id}"'
         await eventually(lambda: ended in deployed_system.log("i-1"), "the command has ended")
         await deployed_system.kill_agent("i-1")
     finally:
-        await deployed_system.gateway.open()
+        await deployed_system.gateway.start()
     await deployed_system.start_agent("i-1")
     assert [step.lifecycle_event for step in await sent.steps() if step.status != "Failed"] == list(model.INSTALL)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 import typer
-from tests.functions.deploy.local_system import System, hooks, running_system, write_files
+from tests.functions.deploy.local_system import System, hooks, run_deploy, write_files
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold.files import system_file
@@ -64,7 +64,7 @@ CHANGING = [
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
     """A system that also serves IAM's API, with which the instance profile is created."""
-    async with running_system(tmp_path_factory.mktemp("audit") / "data", iam) as running:
+    async with run_deploy(tmp_path_factory.mktemp("audit") / "data", iam) as running:
         yield running
 
 

@@ -21,10 +21,11 @@ import httpx
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.local_system import System, hooks, running_system, write_files
-from tests.functions.kms.local_system import ShiftedClock, read_all
+from tests.functions.deploy.local_system import System, hooks, run_deploy, write_files
 from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT
+from tests.support.records import read_all
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -49,7 +50,7 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
     with pytest.MonkeyPatch.context() as patch:
         # The scripts' python3 is the one that has boto3.
         patch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
-        async with running_system(tmp_path_factory.mktemp("roles") / ".sixfold", identity, kms) as system:
+        async with run_deploy(tmp_path_factory.mktemp("roles") / ".sixfold", identity, kms) as system:
             await system.start_agent("i-1", local=True)
             yield system
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from tests.functions.deploy.local_system import System, hooks, running_system, wait_for_pid, write_files
+from tests.functions.deploy.local_system import System, hooks, run_deploy, wait_for_pid, write_files
 from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
@@ -29,7 +29,7 @@ SECRET = "the-secret-of-the-operator"
 
 @pytest.fixture
 async def system(tmp_path: Path) -> AsyncIterator[System]:
-    async with running_system(tmp_path) as running:
+    async with run_deploy(tmp_path) as running:
         yield running
 
 

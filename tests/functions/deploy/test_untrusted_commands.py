@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import pytest_asyncio
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from tests.functions.deploy.local_system import System, hooks, running_system
+from tests.functions.deploy.local_system import System, hooks, run_deploy
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -151,7 +151,7 @@ async def test_downloads_take_turns(
     monkeypatch.setattr(routes, "DOWNLOADS_PER_CALLER_MAX", per_caller_max)
     operator = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(tmp_path))}"}
     async with (
-        running_system(tmp_path) as own,
+        run_deploy(tmp_path) as own,
         httpx.AsyncClient(base_url=own.url, trust_env=False, headers=operator, timeout=HANG_TIMEOUT_S) as client,
     ):
         artifact = await own.process.objects.put(build_deployment_owner("d1"), random.Random(1).randbytes(32 << 20))
@@ -212,6 +212,6 @@ async def test_a_poll_waits_for_a_command_and_returns_when_the_gateway_stops(sys
         waiting = asyncio.create_task(client.get(path + str(envelope["position"])))
         done, _ = await asyncio.wait([waiting], timeout=0.3)
         assert not done, "nothing new: the poll is held"
-        await system.gateway.close()
+        await system.gateway.stop()
         assert (await waiting).json() == {"commands": []}
-        await system.gateway.open()
+        await system.gateway.start()

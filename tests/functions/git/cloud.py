@@ -13,7 +13,7 @@ from anyio.from_thread import start_blocking_portal
 from tests.clients.cases import REGION, Account
 from tests.functions.deploy import cloud as deployments
 from tests.functions.deploy.cloud import Json, policy, unique
-from tests.functions.deploy.local_system import running_system
+from tests.functions.deploy.local_system import run_deploy
 from tests.functions.git.git_client import Git
 from tests.support import lambda_handlers
 
@@ -97,7 +97,7 @@ def _to_file_changes(files: Mapping[str, str | None]) -> Json:
 @contextlib.contextmanager
 def running_cloud(kind: type[C], data_dir: Path, *others: Capability) -> Iterator[C]:
     """Runs Git, IAM, Lambda and the capabilities `others`."""
-    running = running_system(data_dir, identity, capability, LAMBDA, *others)
+    running = run_deploy(data_dir, identity, capability, LAMBDA, *others)
     with start_blocking_portal() as loop, loop.wrap_async_context_manager(running) as system:
         system_file.write(data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))
         yield kind(system, loop, Account(system.url, credentials.read_token(credentials.bootstrap(data_dir))), 0)

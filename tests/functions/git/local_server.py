@@ -8,22 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
-import uvicorn
 from tests.support.checkout import ROOT
-from tests.support.waiting import eventually
+from tests.support.system import run_gateway
 
 from sixfold import credentials
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, TopicPartition, TopicSpec
 from sixfold.capability import Capability
-from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold_events import cloudevents
 from sixfold_events.type_registry import TypeRegistry
@@ -55,20 +52,11 @@ def replace_publish(bus: Bus, effect: Any) -> Iterator[mock.AsyncMock]:
 
 
 @contextlib.asynccontextmanager
-async def run_gateway(process: Process, served_capability: Capability) -> AsyncIterator[str]:
-    """The URL of a gateway with one capability, while it runs in this process."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+async def serve_capability(process: Process, served_capability: Capability) -> AsyncIterator[str]:
+    """The URL of a gateway with one capability, which git's credential helper finds."""
+    async with run_gateway(process, [served_capability]) as url:
         (process.data_dir / "gateway.json").write_text(f'{{"url": "{url}"}}')
-        app = create_app(process, [served_capability], url)
-        server = uvicorn.Server(uvicorn.Config(app, log_level="warning", timeout_graceful_shutdown=5))
-        task = asyncio.create_task(server.serve([listener]))
-        try:
-            await eventually(lambda: server.started, "the gateway serves")
-            yield url
-        finally:
-            server.should_exit = True
-            await task
+        yield url
 
 
 @contextlib.asynccontextmanager
@@ -83,7 +71,7 @@ async def serve_git(data_dir: Path, bus: Bus, *, settings: GitSettings | None = 
     await bus.create_topics([CALLS])
     credentials.bootstrap(data_dir)
     with mock.patch.object(routes, "GitSettings", return_value=settings or GitSettings()):
-        async with run_gateway(process, capability) as url:
+        async with serve_capability(process, capability) as url:
             yield url
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from tests.functions.git.git_client import Git, GitFailedError, create_user_git
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import buses
 
 from sixfold_events.types.git import GitPushed
@@ -28,9 +28,7 @@ MAIN = {"StringEquals": {"codecommit:References": "refs/heads/main"}}
 
 @pytest.fixture
 async def system(tmp_path: Path) -> AsyncIterator[System]:
-    async with running_system(
-        buses.BusLocation("embedded:", tmp_path / "data"), extra_capabilities=[capability]
-    ) as running:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path / "data"), extra_capabilities=[capability]) as running:
         await GitRepositories(running.data_dir).create("web")
         yield running
 

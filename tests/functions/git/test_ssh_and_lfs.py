@@ -27,7 +27,7 @@ from tests.functions.git import local_server
 from tests.functions.git.git_client import Git, GitFailedError
 from tests.functions.git.test_access import allow, create_user
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
@@ -122,7 +122,7 @@ class Team:
 @contextlib.asynccontextmanager
 async def start_team(directory: Path) -> AsyncIterator[Team]:
     with mock.patch.dict(os.environ, {settings.SSH_VARIABLE: "127.0.0.1:0"}):
-        async with running_system(
+        async with run_kms(
             buses.BusLocation("embedded:", directory / "data"), extra_capabilities=[capability]
         ) as system:
             system_file.write(

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import httpx
 import pytest
-from tests.functions.kms.local_system import CAPABILITIES, read_all
+from tests.functions.kms.local_system import CAPABILITIES
 from tests.support import buses
+from tests.support.records import read_all
 
 from sixfold import clock as clocks
 from sixfold import credentials

@@ -14,7 +14,7 @@ import pytest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import ALLOW_ALL, call, rejected
 from tests.functions.iam.tokens import TestIssuer
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.support import buses
 
 from sixfold.gateway.aws.errors import AwsError
@@ -153,7 +153,7 @@ async def fetch_key_ids(fetcher: jwks_fetcher.JwksClient, issuer: TestIssuer, ke
 async def test_a_provider_without_pinned_keys_opens_roles(site: Site, tmp_path: Path) -> None:
     issuer = issuer_at(site)
     site.publish([issuer.jwk()])
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
         iam, sts = await principals.operator(system), principals.client(system, "sts", await system.operator())
         response = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
         arn = response["OpenIDConnectProviderArn"]

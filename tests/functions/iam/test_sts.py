@@ -18,7 +18,9 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials as Signer
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
-from tests.functions.kms.local_system import NO_CERTIFICATES, ShiftedClock, System
+from tests.functions.kms.local_system import System
+from tests.support.http_clients import NO_CERTIFICATES
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import credentials as files

@@ -1,36 +1,33 @@
-"""A whole system for keys: a real bus, the functions in their workers, the gateway on real uvicorn, a local issuer."""
+"""Clients of a system with IAM and KMS, and its local issuer."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import json
 import os
-import socket
-import ssl
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
-import uvicorn
 from tests.support import buses, naming
+from tests.support.http_clients import NO_CERTIFICATES
+from tests.support.records import read_all
+from tests.support.shifted_clock import ShiftedClock
+from tests.support.system import run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Batch, credentials
 from sixfold import clock as clocks
-from sixfold.bus import reader
-from sixfold.bus.base import Bus, Record, TopicPartition, TopicSpec
+from sixfold import credentials
+from sixfold.bus.base import Bus, Record
 from sixfold.capability import Capability
-from sixfold.catalog import LAMBDA, Catalog, load_functions
+from sixfold.catalog import LAMBDA
 from sixfold.functions import AnyFunction
-from sixfold.gateway.app import create_app
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import TICKS
-from sixfold.worker import runner
 from sixfold_events import Event
 from sixfold_events.types.iam import RoleDefined
 from sixfold_events.types.kms import AuditRecordAppended
@@ -52,8 +49,6 @@ E = TypeVar("E", bound=Event)
 ISSUER = "local"
 AUDIENCE = "sixfold"
 CAPABILITIES = (identity_capability, kms_capability)
-NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-"""For clients of plain HTTP: loading the machine's certificates for each one costs more than its calls."""
 
 
 def document(*statements: Mapping[str, Any]) -> str:
@@ -61,30 +56,9 @@ def document(*statements: Mapping[str, Any]) -> str:
     return json.dumps({"Version": "2012-10-17", "Statement": list(statements)})
 
 
-class ShiftedClock(clocks.SystemClock):
-    """The machine's clock, with hands that a test can move."""
-
-    ahead_s = 0.0
-
-    def now(self) -> float:
-        return super().now() + self.ahead_s
-
-    def monotonic(self) -> float:
-        return super().monotonic() + self.ahead_s
-
-    def boot_time(self) -> clocks.BootTime:
-        return clocks.BootTime("test", self.monotonic())
-
-
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        yield
-
-
 @dataclasses.dataclass
 class System:
-    """What a test holds in its hands."""
+    """A running system, as its clients see it."""
 
     process: Process
     clock: ShiftedClock
@@ -187,74 +161,18 @@ class System:
         return await eventually(poll, f"an audit record of {event_name} {error_code}") or {}
 
 
-async def read_all(bus: Bus, topic: str) -> list[Record]:
-    """All records, one partition after the other."""
-    partitions = [TopicPartition(topic, number) for number in range((await bus.topics())[topic].partitions)]
-    async with bus.assign(partitions) as consumer:
-        batches = reader.read_to_end(consumer, await reader.end_offsets(bus, partitions))
-        records = [record async for batch in batches for record in batch]
-    return sorted(records, key=lambda record: (record.partition, record.offset))
-
-
-def with_short_window(function: AnyFunction) -> AnyFunction:
-    """The function as in production, only that no batch waits a minute to be full."""
-    return (
-        dataclasses.replace(function, batch=Batch(size=function.batch.size, window_s=0.2))
-        if function.batch
-        else function
-    )
-
-
-def quick_functions(capabilities: Iterable[Capability] = CAPABILITIES) -> list[AnyFunction]:
-    return [with_short_window(function) for capability in capabilities for function in load_functions(capability)]
-
-
 @contextlib.asynccontextmanager
-async def run_workers(
-    process: Process, functions: Sequence[AnyFunction], topics: Iterable[TopicSpec] = ()
-) -> AsyncIterator[None]:
-    """The functions' workers; after them the process has ended."""
-    task = asyncio.create_task(runner.run_functions(process, functions, stopping=process.stopping, topics=topics))
-    try:
-        yield
-    finally:
-        process.stopping.set()
-        try:
-            await task
-        finally:
-            await process.resources.close()
-
-
-@contextlib.asynccontextmanager
-async def running_system(
+async def run_kms(
     place: buses.BusLocation, user_functions: Sequence[AnyFunction] = (), extra_capabilities: Sequence[Capability] = ()
 ) -> AsyncIterator[System]:
-    """Bus, functions and gateway on a new data directory; `user_functions` are a user's functions, `extra_capabilities` further capabilities."""
-    place.data_dir.mkdir(parents=True, exist_ok=True)
-    credentials.bootstrap(place.data_dir)
-    capabilities = (*CAPABILITIES, *extra_capabilities)
-    catalog, clock = Catalog(capabilities, user_functions), ShiftedClock()
-    listening = socket.create_server(("127.0.0.1", 0))
-    url = f"http://127.0.0.1:{listening.getsockname()[1]}"
-    async with buses.open_bus(place, None if place.is_kafka else clock) as bus:
-        await bus.create_topics(catalog.topics)
-        process = Process(name="test", data_dir=place.data_dir, registry=catalog.registry, bus=bus, clock=clock)
-        process.clock_guard.observe()
-        app = create_app(process, (LAMBDA, *capabilities), url, functions=user_functions)
-        server = _Server(
-            uvicorn.Config(app, lifespan="on", log_config=None, access_log=False, timeout_graceful_shutdown=2)
-        )
-        async with run_workers(process, [*quick_functions(capabilities), *user_functions], catalog.topics):
-            serving = asyncio.create_task(server.serve(sockets=[listening]))
-            try:
-                await eventually(lambda: server.started, "the gateway serves")
-                yield System(process, clock, url, place.data_dir)
-            finally:
-                process.stopping.set()
-                server.should_exit = True
-                await serving
-        if place.is_kafka:
-            await delete_topics(place)
+    """Runs IAM, KMS and Lambda's API, with `user_functions` and `extra_capabilities`."""
+    capabilities, clock = (LAMBDA, *CAPABILITIES, *extra_capabilities), ShiftedClock()
+    bus = buses.open_bus(place, None if place.is_kafka else clock)
+    async with run_system(capabilities, place.data_dir, functions=user_functions, clock=clock, bus=bus) as running:
+        running.process.clock_guard.observe()
+        yield System(running.process, clock, running.gateway.url, place.data_dir)
+    if place.is_kafka:
+        await delete_topics(place)
 
 
 async def delete_topics(place: buses.BusLocation) -> None:
@@ -262,5 +180,5 @@ async def delete_topics(place: buses.BusLocation) -> None:
 
     That includes all inputs of its functions. Otherwise their offsets would stay, and refer to deleted changelogs.
     """
-    prefixes = ("kms.", "iam.", "identity.", "test.checkpoint.", TICKS.name)
+    prefixes = ("kms.", "iam.", "identity.", "lambda.", "test.checkpoint.", TICKS.name)
     await naming.delete_topics(place, lambda name: name.startswith(prefixes))

@@ -18,9 +18,10 @@ from typing import Any
 import cramjam
 import msgspec
 import pytest
-from tests.functions.kms.local_system import CAPABILITIES, delete_topics, run_workers
+from tests.functions.kms.local_system import CAPABILITIES, delete_topics
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses, releases
+from tests.support.system import run_workers
 from tests.support.waiting import eventually
 
 from sixfold import Batch, publisher

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import DEADLINE_S, eventually
@@ -185,7 +185,7 @@ async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_pa
         return await asyncio.to_thread(command.run_ok, "audit", *args)
 
     key, saved, proof, exported = (tmp_path / name for name in ("key", "saved", "proof", "exported"))
-    async with running_system(place) as system:
+    async with run_kms(place) as system:
         await system.create_key()
         session = await system.operator()
         async with system.client(session) as client:
@@ -195,7 +195,7 @@ async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_pa
         saved.write_text(await sixfold("checkpoints"))
         assert checkpoints.parse_verifier(key.read_text()) == verifier
     args = ("--key", str(key), "--from-checkpoint", str(saved))
-    async with running_system(place) as system:
+    async with run_kms(place) as system:
         async with system.client(session) as client:
             assert await client.decrypt(data_key.ciphertext_blob, {}) == data_key.plaintext
         second = await wait_for_checkpoints(system, "Decrypt")

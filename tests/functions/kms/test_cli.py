@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.functions.root_key.test_root_key import CHEAP, PASSPHRASE
 from tests.functions.root_key.test_seals import PIN, softhsm_module
 from tests.functions.root_key.test_seals import softhsm as softhsm
@@ -62,7 +62,7 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
     async def run_failing(*args: str, code: int) -> str:
         return await asyncio.to_thread(sixfold.run_failing, *args, code=code)
 
-    async with running_system(buses.BusLocation("embedded:", sixfold.data_dir)) as system:
+    async with run_kms(buses.BusLocation("embedded:", sixfold.data_dir)) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         await system.create_issuer()
         await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"}])
@@ -230,7 +230,7 @@ async def test_a_sealed_system_rejects_until_unsealed_and_credentials_outlive_a_
         unseal_secrets.put(tmp_path, document.seal.get_shared_secret())
         unseal_secrets.get_marker_path(tmp_path).unlink(missing_ok=True)
 
-    async with running_system(place) as system:
+    async with run_kms(place) as system:
         vault = await system.process.resources.get(open_vault)
         with pytest.raises(root_key.SealedError, match="sixfold kms unseal"):
             vault.get_session_keys()

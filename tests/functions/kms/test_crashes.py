@@ -16,9 +16,10 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 from tests.functions.iam import principals
 from tests.functions.kms.boto_client import operator
-from tests.functions.kms.local_system import CAPABILITIES, ShiftedClock, System, delete_topics, running_system
+from tests.functions.kms.local_system import CAPABILITIES, System, delete_topics, run_kms
 from tests.functions.kms.test_checkpoints import wait_for_checkpoints
 from tests.support import buses
+from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -193,7 +194,7 @@ async def try_create_key(kms: Any) -> str:
 
 
 async def test_call_that_cannot_be_recorded_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
         await system.create_issuer()
         kms = await operator(system)
         key = (await kms("create_key"))["KeyMetadata"]["KeyId"]

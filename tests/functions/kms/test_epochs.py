@@ -12,10 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 from tests.functions.kms import boto_client
-from tests.functions.kms.local_system import System, quick_functions, run_workers, running_system
+from tests.functions.kms.local_system import CAPABILITIES, System, run_kms
 from tests.functions.kms.test_no_plaintext import find_leaks, read_files
 from tests.functions.kms.test_operations import DOMAIN, NOW_MS, Kms
 from tests.support import buses
+from tests.support.system import load_quick_functions, run_workers
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -50,12 +51,12 @@ def try_decrypt_all(raw: bytes, keys: list[bytes], contexts: list[dict[str, str]
     return materials
 
 
-def second_process(system: System) -> contextlib.AbstractAsyncContextManager[None]:
+def second_process(system: System) -> contextlib.AbstractAsyncContextManager[object]:
     """Another process with the same functions, which takes its share of the partitions."""
     process = Process(
         name="second", data_dir=system.data_dir, registry=system.process.registry, bus=system.bus, clock=system.clock
     )
-    return run_workers(process, quick_functions())
+    return run_workers(process, load_quick_functions(CAPABILITIES))
 
 
 async def tick(system: System, ahead_s: float) -> None:
@@ -80,7 +81,7 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
         vault, "POLL_INTERVAL_S", HOUR_S
     )  # what changes keys must not rest on what was seen a moment ago
     place = buses.BusLocation("embedded:", tmp_path)  # Kafka takes no records of next week, and its files are elsewhere
-    async with running_system(place) as system, second_process(system):
+    async with run_kms(place) as system, second_process(system):
         async with system.client(await system.operator()) as client:
             doomed = (await client.create_key(alias="alias/doomed")).rpartition("/")[2]
             await client.create_key(alias="alias/kept")

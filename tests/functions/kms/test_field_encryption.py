@@ -12,9 +12,12 @@ from unittest import mock
 
 import httpx
 import pytest
-from tests.functions.kms.local_system import ShiftedClock, System, read_all, run_workers, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
+from tests.support.records import read_all
+from tests.support.shifted_clock import ShiftedClock
+from tests.support.system import run_workers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -71,7 +74,7 @@ async def charge_many(orders: Sequence[OrderPlaced], ctx: BatchContext) -> None:
 async def system(tmp_path: Path) -> AsyncIterator[System]:
     """A system with a key, a role that may use it for cards, and one that may not."""
     received.clear()
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as running_:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as running_:
         await running_.create_issuer()
         await running_.create_key(KEY)
         condition = {"StringEquals": {"kms:EncryptionContext:sixfold:topic": ["order.placed", "order.charged"]}}
@@ -209,7 +212,7 @@ async def check_card(request: CardChecked, ctx: Context) -> CardKnown:
 async def test_every_publisher_encrypts_and_a_replay_gives_the_same_output(tmp_path: Path) -> None:
     functions = (*user_code.load_functions(EXAMPLE), check_card)
     [requested] = functions[0].on
-    async with running_system(buses.BusLocation("embedded:", tmp_path / "data"), functions) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path / "data"), functions) as system:
         system_file.write(system.data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         await system.create_key("alias/cards")
         run_command = functools.partial(asyncio.to_thread, Sixfold(system.data_dir).run_ok, "--app", EXAMPLE)

@@ -13,7 +13,7 @@ import botocore.exceptions
 import pytest
 import structlog
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.support import buses
 
 from sixfold_events.types.kms import KeyChanged
@@ -63,7 +63,7 @@ async def test_no_secret_is_in_any_record_file_or_log(
     bus_location: buses.BusLocation, capfd: pytest.CaptureFixture[str]
 ) -> None:
     secrets: list[bytes] = []
-    async with running_system(bus_location) as system:
+    async with run_kms(bus_location) as system:
         await system.create_issuer()
         await system.put_role("payments", [{"Effect": "Allow", "Action": "kms:*", "Resource": "*"}])
         await system.create_key()
@@ -112,7 +112,7 @@ async def test_no_response_contains_key_material(tmp_path: Path) -> None:
     values |= {"MacAlgorithm": "HMAC_SHA_256", "SigningAlgorithm": "ECDSA_SHA_256"}
     usages = {"SYMMETRIC_DEFAULT": "ENCRYPT_DECRYPT", "ECC_NIST_P256": "SIGN_VERIFY", "HMAC_256": "GENERATE_VERIFY_MAC"}
     responses: dict[str, bytes] = {}
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as system:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
         kms = await principals.operator(system, "kms")
         for spec, usage in usages.items():
             created = await principals.call(kms.create_key, KeySpec=spec, KeyUsage=usage)

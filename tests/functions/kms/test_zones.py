@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.local_system import running_system
+from tests.functions.kms.local_system import run_kms
 from tests.functions.kms.test_operations import NOW_MS, Kms
 from tests.support import buses
 from typer.testing import CliRunner
@@ -83,7 +83,7 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
     monkeypatch.setenv("SIXFOLD_ZONE", "b")
     monkeypatch.setenv(zones.SECRET_FILE, str(secret))
     zones.prepare()
-    async with running_system(buses.BusLocation("embedded:", home)) as system, system.http() as http:
+    async with run_kms(buses.BusLocation("embedded:", home)) as system, system.http() as http:
         for body in (b"", b"x" * 100, replication.build_request(other, SECRET, "b", NOW_MS).body):
             assert (await http.post(sync.PATH, content=body)).status_code == 403
         assert replication.list_other_zones(home) == []

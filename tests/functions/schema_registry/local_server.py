@@ -2,44 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
 import httpx
-import uvicorn
 from tests.support import buses
+from tests.support.http_clients import NO_CERTIFICATES
+from tests.support.system import run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
-from tests.support.waiting import eventually
 
 from sixfold import credentials
-from sixfold.catalog import Catalog
-from sixfold.gateway.app import create_app
-from sixfold.process import Process
-from sixfold.supervisor import listener
 from sixfold_functions.schema_registry.capability import capability
-
-
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Iterator[None]:
-        yield
-
-
-@contextlib.asynccontextmanager
-async def running(app: Any, listen: socket.socket, **options: Any) -> AsyncIterator[None]:
-    """Serves an ASGI application on `listen` during the block."""
-    server = _Server(uvicorn.Config(app, log_config=None, ws="none", **options))
-    serving = asyncio.create_task(server.serve(sockets=[listen]))
-    try:
-        await eventually(lambda: server.started, "the registry serves")
-        yield
-    finally:
-        server.should_exit = True
-        await serving
 
 
 class RunningRegistry(NamedTuple):
@@ -82,18 +57,10 @@ def build_body(schema: Any, **more: Any) -> dict[str, Any]:
 
 @contextlib.asynccontextmanager
 async def serve_registry(place: buses.BusLocation) -> AsyncIterator[RunningRegistry]:
-    token = credentials.read_token(credentials.bootstrap(place.data_dir))
-    catalog = Catalog([capability])
-    async with buses.open_bus(place) as bus:
-        await bus.create_topics(catalog.topics)
-        process = Process(name="gateway", data_dir=place.data_dir, registry=catalog.registry, bus=bus)
-        with listener.open_listener("127.0.0.1", 0) as listen:
-            url, bearer = listener.get_local_url(listen), {"Authorization": f"Bearer {token}"}
-            try:
-                async with (
-                    running(create_app(process, [capability], url), listen, lifespan="on"),
-                    httpx.AsyncClient(headers=bearer, trust_env=False, verify=False, timeout=HANG_TIMEOUT_S) as http,
-                ):
-                    yield RunningRegistry(f"{url}/registry", token, http)
-            finally:
-                await process.resources.close()
+    async with run_system([capability], place.data_dir, bus=buses.open_bus(place)) as running:
+        token = credentials.read_token(credentials.bootstrap(place.data_dir))
+        bearer = {"Authorization": f"Bearer {token}"}
+        async with httpx.AsyncClient(
+            headers=bearer, trust_env=False, verify=NO_CERTIFICATES, timeout=HANG_TIMEOUT_S
+        ) as http:
+            yield RunningRegistry(f"{running.gateway.url}/registry", token, http)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.local_system import System, running_system
+from tests.functions.kms.local_system import System, run_kms
 from tests.functions.volume import in_process_cluster
 from tests.support import buses
 
@@ -20,6 +20,6 @@ async def volume(tmp_path: Path) -> AsyncIterator[in_process_cluster.InProcessVo
 @pytest.fixture
 async def kms(tmp_path: Path) -> AsyncIterator[System]:
     """The key service with the key `alias/volume`, and a gateway that issues sessions."""
-    async with running_system(buses.BusLocation("embedded:", tmp_path)) as running:
+    async with run_kms(buses.BusLocation("embedded:", tmp_path)) as running:
         await running.create_key("alias/volume")
         yield running

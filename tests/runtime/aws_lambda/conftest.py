@@ -12,11 +12,11 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from tests.functions.kms.local_system import read_all
 from tests.runtime.aws_lambda.invoked_app import blocking, counting, echo, greet, unruly, worked
 from tests.runtime.cli.conftest import sixfold as sixfold
 from tests.runtime.gateway.conftest import running
 from tests.support.handler_messages import FILE
+from tests.support.records import read_all
 
 from sixfold.bus import Bus, Record
 from sixfold.process import Process

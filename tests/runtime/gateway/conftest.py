@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -13,15 +11,15 @@ from unittest import mock
 import httpx
 import pytest
 import pytest_asyncio
+from tests.support.system import run_gateway_service
+from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import bus, credentials
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
 from sixfold.functions import AnyFunction
-from sixfold.gateway import login_limit, server
+from sixfold.gateway import login_limit
 from sixfold.process import Process
-from sixfold.supervisor import entrypoint, listener
-from sixfold.tls import settings as tls_settings
 from sixfold.tls import trust
 
 
@@ -55,38 +53,18 @@ async def running(
     host: str = "127.0.0.1",
     options: Mapping[str, str] | None = None,
 ) -> AsyncIterator[RunningGateway]:
-    catalog = load_catalog(functions)
-    token = credentials.read_token(credentials.bootstrap(data_dir))
-    ready = asyncio.Event()
-    async with bus.open_bus("embedded:", data_dir=data_dir) as event_bus:
-        await event_bus.create_topics(catalog.topics)
-        process = Process(
-            name="gateway",
-            data_dir=data_dir,
-            registry=catalog.registry,
-            clock=clock or clocks.SystemClock(),
-            bus=event_bus,
-            ready=ready.set,
-            options=options or {},
-        )
-        with listener.open_listener(host, 0) as listen:
-            url = listener.get_local_url(listen, has_tls=tls_settings.read(process.options).is_enabled(host))
-            variables = {entrypoint.LISTEN_VARIABLE: str(listen.detach())}
-        with mock.patch.dict(os.environ, variables):
-            serving = asyncio.create_task(server.run(process, catalog=catalog))
-            await asyncio.wait((serving, asyncio.ensure_future(ready.wait())), return_when=asyncio.FIRST_COMPLETED)
+    service = run_gateway_service(load_catalog(functions), data_dir, clock or clocks.SystemClock(), host, options or {})
+    async with service as (process, url):
+        token = credentials.read_token(credentials.bootstrap(data_dir))
         bearer = {"Authorization": f"Bearer {token}"}
         context = trust.create_context(url, data_dir)
-        try:
-            async with (
-                httpx.AsyncClient(base_url=url, headers=bearer, verify=context, trust_env=False) as operator,
-                httpx.AsyncClient(base_url=url, verify=context, trust_env=False) as anonymous,
-            ):
-                yield RunningGateway(url, token, process, event_bus, operator, anonymous)
-        finally:
-            process.stopping.set()
-            await serving
-            await process.resources.close()
+        async with (
+            httpx.AsyncClient(
+                base_url=url, headers=bearer, verify=context, trust_env=False, timeout=HANG_TIMEOUT_S
+            ) as operator,
+            httpx.AsyncClient(base_url=url, verify=context, trust_env=False, timeout=HANG_TIMEOUT_S) as anonymous,
+        ):
+            yield RunningGateway(url, token, process, process.require_bus(), operator, anonymous)
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from botocore.auth import S3SigV4Auth, SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import read_all
 from tests.runtime.gateway.conftest import RunningGateway
+from tests.support.records import read_all
 
 from sixfold import capability, credentials
 from sixfold.catalog import load_catalog

@@ -9,8 +9,8 @@ from unittest import mock
 import msgspec
 import pytest
 import structlog
-from tests.functions.kms.local_system import read_all
 from tests.runtime.gateway.conftest import RunningGateway
+from tests.support.records import read_all
 
 from sixfold import bus, errors
 from sixfold.catalog import SAMPLES

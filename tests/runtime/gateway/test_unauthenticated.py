@@ -19,10 +19,10 @@ from botocore.auth import SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from starlette.responses import Response
-from tests.functions.kms.local_system import read_all
 from tests.runtime.cli.commands import Sixfold
 from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
 from tests.runtime.gateway.test_auth import HEALTH, connected, send_request, sign_call, wait_until_received
+from tests.support.records import read_all
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from tests.functions.schema_registry import local_server
+from tests.support import servers
 
 from sixfold.supervisor import listener
 
@@ -44,7 +44,7 @@ class StubRegistry:
 async def serve_responses(*responses: StubResponse, **tls: Any) -> AsyncIterator[StubRegistry]:
     """The server during the block. `tls` has the `ssl_…` options of uvicorn."""
     app = StubRegistry(*responses)
-    with listener.open_listener("127.0.0.1", 0) as listen:
+    with servers.open_listener() as listen:
         app.url = listener.get_local_url(listen).replace("http:", "https:" if tls else "http:")
-        async with local_server.running(app, listen, lifespan="off", **tls):
+        async with servers.serve_app(app, listen, lifespan="off", **tls):
             yield app

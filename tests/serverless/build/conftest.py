@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from tests.functions.kms.local_system import ShiftedClock
+from tests.support.shifted_clock import ShiftedClock
 
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog

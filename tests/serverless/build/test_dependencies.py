@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from tests.conftest import missing
-from tests.functions.kms.local_system import ShiftedClock
 from tests.support.projects import LOCAL_INDEX, build_wheel, store_version, write_files
+from tests.support.shifted_clock import ShiftedClock
 
 from sixfold import garbage_collection
 from sixfold.process import Process

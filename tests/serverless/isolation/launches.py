@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from tests.functions.iam import principals
-from tests.functions.kms.local_system import System, document, running_system
+from tests.functions.kms.local_system import System, document, run_kms
 from tests.support import buses, projects
 
 from sixfold.capability import Capability
@@ -43,7 +43,7 @@ class Probe(NamedTuple):
 @contextlib.asynccontextmanager
 async def open_system(data_dir: Path, *capabilities: Capability) -> AsyncIterator[System]:
     """IAM, KMS and the gateway, which the data directory names as after `sixfold up`."""
-    async with running_system(buses.BusLocation("embedded:", data_dir), extra_capabilities=capabilities) as system:
+    async with run_kms(buses.BusLocation("embedded:", data_dir), extra_capabilities=capabilities) as system:
         system_file.write(data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         yield system
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
-from tests.functions.kms.local_system import read_all
 from tests.serverless.hosts import Host
+from tests.support.records import read_all
 from tests.support.waiting import collect
 
 from sixfold.bus.base import NewRecord, TopicPartition, TopicSpec

@@ -125,7 +125,7 @@ class Machine(Checkout):
 
     def gateway(self) -> contextlib.AbstractAsyncContextManager[str]:
         """The URL of a gateway with IAM and STS."""
-        return local_server.run_gateway(self.harness.process, iam)
+        return local_server.serve_capability(self.harness.process, iam)
 
 
 @contextlib.asynccontextmanager
