@@ -38,7 +38,7 @@ UPGRADE ?= --upgrade
 # The demo and the tests start many Python processes. Without cached bytecode, each would compile all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup lock release demo test test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
+.PHONY: help setup lock release demo test test-quick test-slow test-core test-workflows test-pythons lint types imports bench bench-runtime bench-runtime-soak bench-quota bench-rate bench-soak bench-event-time bench-workflows bench-serverless bench-volume bench-kms bench-deploy bench-git bench-retention bench-mysql bench-dashboard bench-foreign-topics screenshots size compare simulate simulate-worker simulate-failover mysql-histories delivery-histories retries fuzz faults docs site clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 20
@@ -64,7 +64,10 @@ release: $(DEMO_STAMP) ## Build the wheel, the sdist and the SBOM of the last co
 demo: $(DEMO_STAMP) ## Show a function, a release, a deployment, a database failover and KMS at work (BUS=embedded, kafka or compose)
 	@PYTHON=$(BIN)/python examples/demo.sh $(BUS)
 
-test: $(TEST_STAMP) lint types imports ## Check style, types and layers, then run the quick tests
+test: lint imports ## Check style and layers, then check types while the quick tests run
+	$(MAKE) --jobs 2 --no-print-directory types test-quick
+
+test-quick: $(TEST_STAMP) ## Only the quick tests
 	$(PYTEST) -m "not containers and not slow"
 
 # Most slow tests run whole systems or brokers. More than two at a time starve each other.
@@ -91,9 +94,10 @@ lint: $(TEST_STAMP) ## Check style and format
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
+# At a low priority, mypy uses the CPU while the tests wait.
 types: $(TEST_STAMP) ## Check types
-	$(BIN)/mypy
-	$(BIN)/mypy tests examples bench docs packaging
+	nice $(BIN)/mypy
+	nice $(BIN)/mypy tests examples bench docs packaging
 
 imports: $(TEST_STAMP) ## Check the import layers
 	$(BIN)/lint-imports

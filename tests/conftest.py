@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import collections
+import fcntl
+import functools
 import gc
+import importlib.util
 import logging
 import os
 import pwd
 import shutil
 import signal
+import sys
 import textwrap
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
 from typing import NoReturn
 
+import botocore.session
 import pytest
 import structlog
 from tests.ci import areas, repeats
-from tests.support import brokers, buses, naming, programs, timeouts, users
+from tests.support import brokers, buses, naming, programs, scheduling, timeouts, users
 
+from sixfold import process
 from sixfold.bus.base import Bus
 from sixfold.telemetry import logs
 
@@ -39,6 +45,16 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, the embedded log wo
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a shell's background job; what tests start would inherit it, and could not be interrupted.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+if importlib.util.find_spec("sniffio") is None:
+    # httpcore tries to import it several times for each request. None makes that fail without a search of `sys.path`.
+    sys.modules["sniffio"] = None  # type: ignore[assignment]
+
+# By default, a logged exception shows the local variables of each frame, which takes up to seconds.
+structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
+
+# Each session would read AWS's models again.
+botocore.session.create_loader = functools.cache(botocore.session.create_loader)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -76,9 +92,32 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: -may_take_s[item.path])  # stable: the tests of a file stay in their order
 
 
-def pytest_collection_finish() -> None:
-    """All modules and tests stay until the end. Without this, each full garbage collection would look at them again."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """All modules and tests stay until the end, so the garbage collector need not look at them, now or later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        process.tune_gc()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Lets one process compile a test file, while the others wait for its cached bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> scheduling.OneBrokerScheduling | None:
+    """One broker is enough for the quick tests. The slow ones would wait too long for it."""
+    is_quick = "not slow" in config.getoption("markexpr")
+    return scheduling.OneBrokerScheduling(config, log) if is_quick else None
 
 
 def missing(reason: str) -> NoReturn:

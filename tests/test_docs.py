@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import importlib
 import inspect
 import re
@@ -62,6 +63,11 @@ def test_the_commands_of_a_page_exist_with_their_options(page: Page) -> None:
             commandline.check_line(command)
 
 
+@functools.cache
+def read_anchors(path: Path) -> set[str]:
+    return Page(path).anchors
+
+
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_a_pages_links_lead_somewhere(page: Page) -> None:
     """Files exist, and so do the headings that a link names."""
@@ -69,7 +75,7 @@ def test_a_pages_links_lead_somewhere(page: Page) -> None:
     for link in page.links:
         path, _, anchor = link.partition("#")
         target = (page.path.parent / path).resolve() if path else page.path
-        if not target.exists() or (anchor and anchor not in Page(target).anchors):
+        if not target.exists() or (anchor and anchor not in read_anchors(target)):
             broken.append(link)
     assert broken == []
 

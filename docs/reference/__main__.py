@@ -151,7 +151,10 @@ def variables() -> dict[str, tuple[str, Path]]:
         if getattr(parameter, "envvar", None)
     }
     for path in sources():
-        body = ast.parse(path.read_text()).body
+        source = path.read_text()
+        if "SIXFOLD_" not in source and "VARIABLES" not in source:
+            continue  # parsing all modules takes seconds
+        body = ast.parse(source).body
         constants = {
             node.targets[0].id: (node.value, _docstring(after))
             for node, after in zip(body, [*body[1:], None], strict=True)

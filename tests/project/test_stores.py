@@ -31,7 +31,10 @@ def list_undeclared(data_dir: Path, *specs: TopicSpec) -> list[str]:
 
 def iter_data_paths(source: Path, module_name: str) -> Iterator[str]:
     """Yields the constant start of each path that a module builds as `data_dir / … / …`."""
-    for node in ast.walk(ast.parse(source.read_text())):
+    text = source.read_text()
+    if "data_dir" not in text:
+        return  # parsing all modules takes seconds
+    for node in ast.walk(ast.parse(text)):
         operands: list[ast.expr] = []
         while isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div):
             operands.insert(0, node.right)
