@@ -24,6 +24,7 @@ from typing import Any, Self
 
 import msgspec
 
+from sixfold_functions.root_key.seals import pkcs11_process
 from sixfold_functions.root_key.seals.seal import (
     IV_BYTES,
     RootKeyError,
@@ -143,7 +144,8 @@ class TokenSeal(Seal):
             "pin": self.get_shared_secret().decode(),
             **{name: base64.b64encode(content).decode() for name, content in data.items()},
         }
-        command = [sys.executable, "-m", "sixfold_functions.root_key.seals.pkcs11_process"]
+        # With `-m`, it would import this package, which takes longer than the call. `-P` hides this module from it.
+        command = [sys.executable, "-P", pkcs11_process.__file__]
         try:
             completed = subprocess.run(
                 command,
