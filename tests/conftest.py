@@ -94,7 +94,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """All modules and tests stay until the end, so the garbage collector need not look at them, now or later."""
+    """All modules and tests stay until the end, so the garbage collector need not look at them, now or later.
+
+    Afterwards it runs as rarely as in Sixfold's own processes.
+    """
     gc.disable()
     try:
         return (yield)

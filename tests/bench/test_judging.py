@@ -75,6 +75,7 @@ def test_every_fsync_of_a_counted_process_is_counted(tmp_path: Path) -> None:
     assert meter.read({"me": os.getpid()}, tmp_path).since(before).syncs == {"me": 2}
 
 
+@pytest.mark.slow
 async def test_a_restore_is_measured_at_the_requested_share(tmp_path: Path) -> None:
     """On the real processes of a `LocalCluster`. All of it is read in the end."""
     async with open_bus("embedded:", data_dir=tmp_path) as bus:

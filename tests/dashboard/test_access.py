@@ -106,6 +106,7 @@ async def pull_request(system: System, name: str) -> tuple[str, str]:
     return f"pull-requests?id={response['pullRequest']['pullRequestId']}", second
 
 
+@pytest.mark.slow
 async def test_only_a_current_session_of_a_person_opens_a_page(system: System) -> None:
     path = credentials.create(system.data_dir, kind="agent", name="i-9")
     agent_key, agent_secret = credentials.read_signing_key(path, kind="agent", name="i-9")
@@ -129,6 +130,7 @@ async def test_only_a_current_session_of_a_person_opens_a_page(system: System) -
         assert (await http.get("/functions", headers={"Authorization": f"Bearer {session}"})).status_code == 401
 
 
+@pytest.mark.slow
 async def test_the_command_opens_a_link_that_works_once_and_shows_no_secret(
     system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ async def test_the_command_opens_a_link_that_works_once_and_shows_no_secret(
     assert "Hello, bootstrap" in str(await fetch_page(system, "greeting", session))
 
 
+@pytest.mark.slow
 async def test_signing_out_ends_the_session_and_its_live_pages(system: System) -> None:
     session = sign_token(system)
     headers = {"Authorization": f"Bearer {session}"}
@@ -162,6 +165,7 @@ async def test_signing_out_ends_the_session_and_its_live_pages(system: System) -
     assert await fetch_page(system, "greeting", session) == 401
 
 
+@pytest.mark.slow
 async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system: System) -> None:
     everything = await as_role(system, "everything", ["*"])
     overview = await fetch_page(system, "overview", everything)
@@ -180,6 +184,7 @@ async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system:
     assert "Trust policy" in str(await fetch_page(system, "roles?role=everything", everything))
 
 
+@pytest.mark.slow
 async def test_a_role_sees_only_what_its_policies_allow(system: System) -> None:
     (visible, source), (hidden, _) = await pull_request(system, "shown"), await pull_request(system, "hidden")
     denied = {"Effect": "Deny", "Action": "*", "Resource": "arn:aws:codecommit:*:*:hidden"}
@@ -200,6 +205,7 @@ async def test_a_role_sees_only_what_its_policies_allow(system: System) -> None:
     assert (await send(system, "POST", f"pages/{visible}", reader, merge)).status_code == 409
 
 
+@pytest.mark.slow
 async def test_each_part_of_a_repository_page_needs_its_own_permission(system: System) -> None:
     await codecommit(system, "CreateRepository", repositoryName="parts")
     readme = {"filePath": "README.md", "fileContent": "IyBXZWxjb21lCg==", "commitMessage": "Greet the reader"}
@@ -216,6 +222,7 @@ async def test_each_part_of_a_repository_page_needs_its_own_permission(system: S
         assert (file == 403) == (operation != "GetFile")
 
 
+@pytest.mark.slow
 async def test_a_file_that_cannot_be_shown_in_full_says_why(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     await codecommit(system, "CreateRepository", repositoryName="odd")
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 5000\n"
@@ -240,6 +247,7 @@ async def test_a_file_that_cannot_be_shown_in_full_says_why(system: System, monk
         assert [note for note in notes if note not in page] == [], path
 
 
+@pytest.mark.slow
 async def test_a_protected_branch_needs_an_approval_of_the_commit_that_was_seen(system: System) -> None:
     page, source = await pull_request(system, "protected")
     operator, reviewer = sign_token(system), await as_role(system, "reviewer", ["codecommit:*"])
@@ -265,6 +273,7 @@ async def test_a_protected_branch_needs_an_approval_of_the_commit_that_was_seen(
     )
 
 
+@pytest.mark.slow
 async def test_a_caller_has_a_limited_number_of_live_pages(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "STREAMS_OF_CALLER_MAX", 1)
     watcher = await as_role(system, "watcher", ["sts:*"])
@@ -281,6 +290,7 @@ async def test_a_caller_has_a_limited_number_of_live_pages(system: System, monke
     await eventually(is_live, "a closed page makes room")
 
 
+@pytest.mark.slow
 async def test_a_pull_request_can_be_closed(system: System) -> None:
     (page, _), operator = await pull_request(system, "unwanted"), sign_token(system)
     click = {"action": find_actions(await fetch_page(system, page, operator))["Close"]}
@@ -291,6 +301,7 @@ async def test_a_pull_request_can_be_closed(system: System) -> None:
     assert await fetch_page(system, "repositories?name=empty&commit=HEAD", operator) == 404
 
 
+@pytest.mark.slow
 async def test_a_caller_cannot_fill_the_disk_with_spent_tokens(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "REVOKED_PER_CALLER_MAX", 1)
     closed = [await as_role(system, name, ["sts:*"]) for name in ("flooder", "bystander")]
@@ -298,6 +309,7 @@ async def test_a_caller_cannot_fill_the_disk_with_spent_tokens(system: System, m
     assert [(await send(system, "DELETE", "session", token)).status_code for token in closed] == [204, 429, 204]
 
 
+@pytest.mark.slow
 async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "BUILDS_OF_CALLER_MAX", 1)
     greedy, other = await as_role(system, "greedy", ["sts:*"]), await as_role(system, "modest", ["sts:*"])
@@ -336,6 +348,7 @@ async def test_only_the_end_of_a_log_is_read(tmp_path: Path) -> None:
     assert [logs.read_tail(tmp_path, run, size) for size in (3, 100)] == [b"end", b"the end"]
 
 
+@pytest.mark.slow
 async def test_a_database_without_servers_shows_no_quorum_and_offers_no_promotion(system: System) -> None:
     defined = DatabaseDefined(
         name="shop", volume="shop", kms_key="", data_key=b"", origin="shop", servers=["one", "two"]
@@ -353,6 +366,7 @@ async def test_a_database_without_servers_shows_no_quorum_and_offers_no_promotio
     )
 
 
+@pytest.mark.slow
 async def test_files_have_the_policy_and_only_those_of_the_page_are_served(system: System) -> None:
     async with system.http() as http:
         page = await http.get("/dashboard", follow_redirects=True)

@@ -88,6 +88,7 @@ def test_a_script_without_an_extension_has_the_colours_of_its_interpreter(interp
     assert Span("keyword", "if") in source.spans
 
 
+@pytest.mark.slow
 async def test_a_renderer_ends_at_its_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "x = 1\n" * 3000
     jobs = [create_job(text, "a.py", **limits) for limits in ({}, {"cpu_s_max": 0.001}, {"output_bytes_max": 1000})]

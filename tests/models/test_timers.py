@@ -129,6 +129,8 @@ class Owner:
                 return
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.usefixtures("small_pages")
 async def test_timers_fire_once_and_in_order_while_handlers_write() -> None:
     for seed in range(100):
@@ -176,11 +178,12 @@ def test_a_near_timer_writes_one_row() -> None:
     assert list(Owner(0).set_timer("soon", HOUR_MS)) == [b"soon"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("ordering", ["partition", "time"])
 @pytest.mark.parametrize(
     "bus_location",
-    ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.slow, pytest.mark.long])],
+    ["embedded", pytest.param("kafka", marks=[pytest.mark.kafka, pytest.mark.long])],
     indirect=True,
 )
 @pytest.mark.integrity

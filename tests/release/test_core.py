@@ -56,12 +56,14 @@ def core(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Inst
     installation.call("down")
 
 
+@pytest.mark.slow
 def test_the_core_is_small(core: Installation) -> None:
     paths = [Path(parent, name) for parent, _, names in os.walk(core.packages, followlinks=True) for name in names]
     assert len(list(core.packages.glob("*.dist-info"))) <= PACKAGES_MAX
     assert sum(path.stat().st_size for path in paths if path.suffix != ".pyc") <= BYTES_MAX
 
 
+@pytest.mark.slow
 def test_the_core_runs_the_readmes_function(core: Installation) -> None:
     assert "amount_cents" in core.run("--app", "app.py", "event", "sample", "order.placed")
     core.run("invoke", "app.py:check_limit", "--data", ORDER)
@@ -71,6 +73,7 @@ def test_the_core_runs_the_readmes_function(core: Installation) -> None:
     assert "faults: 0" in core.run("--app", "app.py", "doctor", "--port", "0")
 
 
+@pytest.mark.slow
 def test_every_command_works_or_names_its_extra(core: Installation) -> None:
     """Loads all commands, and the Kafka back end, in one process."""
     script = """
@@ -90,6 +93,7 @@ for name, verb in main.Root().get_entries().items():
     assert {provider.name for provider in capability.discover() if provider.commands} <= set(commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "extra"),
     [
@@ -107,6 +111,7 @@ def test_a_command_that_needs_an_extra_names_it(core: Installation, command: str
     assert result.stderr.endswith(f"install it: {core.bin}/python -m pip install 'sixfold[{extra}]'\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["schema check", "schema freeze", "kafka-acls", "asyncapi"])
 def test_a_command_that_describes_functions_requires_the_app(core: Installation, command: str) -> None:
     result = core.call(*command.split())
@@ -123,6 +128,7 @@ def test_the_modules_of_an_extra_are_those_of_its_requirements(extra: str) -> No
     assert set(extras.MODULES[extra]) == expected
 
 
+@pytest.mark.slow
 def test_the_readmes_test_passes_with_only_pytest_added(wheel: Path, tmp_path: Path) -> None:
     installation = Installation(tmp_path, wheel, releases.requirements("test"))
     assert "1 passed" in releases.run(installation.bin / "python", "-m", "pytest", cwd=tmp_path)

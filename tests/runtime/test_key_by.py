@@ -100,6 +100,8 @@ async def test_a_join_on_two_keys_finds_every_row() -> None:
         assert len({note.text for note in await harness.emitted(Note)}) == 100
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_documented_join_uses_the_rows_of_each_orders_moment(tmp_path: Path, seed: int) -> None:
     path = tmp_path / f"billing_{seed}.py"

@@ -119,6 +119,7 @@ def test_async_tests_and_fixtures_run_without_configuration(tmp_path: Path) -> N
     assert list(outcomes.values()) == ["passed"] * 5, outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [f"-p sixfold {ASYNCIO} {ANYIO}", f"{ANYIO} {ASYNCIO} -p sixfold"])
 def test_marked_tests_stay_with_their_plugins_in_any_order_of_loading(tmp_path: Path, options: str) -> None:
     outcomes = run_pytest(tmp_path, options, OTHERS_TESTS)
@@ -126,6 +127,7 @@ def test_marked_tests_stay_with_their_plugins_in_any_order_of_loading(tmp_path: 
     assert list(outcomes.values()) == ["passed"] * 4, outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [f"{ASYNCIO} -o asyncio_mode=auto", f"{ANYIO} -o anyio_mode=auto"])
 def test_a_plugin_in_automatic_mode_keeps_all_tests(tmp_path: Path, options: str) -> None:
     tests = OTHERS_TESTS[: OTHERS_TESTS.index("@pytest_asyncio.fixture")]

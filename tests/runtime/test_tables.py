@@ -16,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from tests.runtime.sample_events import StoredRows
+from tests.support.examples import seeds
 
 from sixfold import Batch, BatchContext, Context, Event, function, publisher
 from sixfold.errors import DeclarationError
@@ -262,7 +263,8 @@ class Model:
             assert key.encode() not in stored or expires_ms == float("inf") or key.encode() in indexed
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.integrity
+@pytest.mark.parametrize("seed", seeds(20, quick_count=6))
 async def test_scans_and_expiry_equal_a_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Commits end during reads, and handlers write during the deletion of expired rows."""
     monkeypatch.setattr(expiry, "ENTRIES_MAX", 3)

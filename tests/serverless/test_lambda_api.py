@@ -21,6 +21,8 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import STORE, VERSIONS
 
+pytestmark = pytest.mark.slow
+
 INVALID, MISSING, CONFLICT = "InvalidParameterValueException", "ResourceNotFoundException", "ResourceConflictException"
 DENIED = "AccessDeniedException"
 ARN = f"{PREFIX}function:orders"

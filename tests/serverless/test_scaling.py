@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import pytest
+from tests.support.examples import seeds
 
 from sixfold import Batch, Breaker, Context, Event, Retry, Run, TemporaryError, function, workflow
 from sixfold.functions import AnyFunction, FunctionDefinitionError, Workers
@@ -85,7 +86,7 @@ def test_workers_stay_within_their_range_and_their_busy_partitions(
     assert simulate(workers, lambda _: rates, 120).counts[-1] == expected
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20, quick_count=5))
 def test_a_steady_load_causes_no_flapping_and_is_handled_in_time(seed: int) -> None:
     rng = random.Random(seed)
     rates = [rng.choice([0, 0.2, 1]) * rng.uniform(5, 16) for _ in range(6)]

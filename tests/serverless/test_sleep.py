@@ -54,6 +54,8 @@ from sixfold_functions.serverless.model import (
     WorkerStatus,
 )
 
+pytestmark = pytest.mark.slow
+
 SEEDS = int(os.environ.get("SIXFOLD_TEST_EXAMPLES_FACTOR", "1"))
 ACTIONS = 2
 """How often a history has each kind of action."""
@@ -388,6 +390,7 @@ def simulate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
     return lambda scenario, seed=0: simulation.run(run(scenario, seed), seed=seed)
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_sleeping_functions_finish_each_job_once_and_on_time(simulate: Callable[..., None], seed: int) -> None:
     async def scenario(system: System) -> None:

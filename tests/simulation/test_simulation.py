@@ -48,6 +48,8 @@ def test_runs_keep_all_invariants_and_every_fault_happens_in_them() -> None:
     assert hits["batch over links"] > 2 * hits["batch past the links"]
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_a_seed_replays_in_another_process_exactly() -> None:
     code = "from tests.simulation import life; o = life.simulate(life.Plan(3)); print(o.digest, len(o.steps), dict(o.hits))"
     outputs = {

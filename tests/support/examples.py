@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 FACTOR = int(os.environ.get("SIXFOLD_TEST_EXAMPLES_FACTOR", "1"))
@@ -18,3 +19,9 @@ def examples(count: int) -> settings:
         deadline=None,
         suppress_health_check=list(HealthCheck),
     )
+
+
+def seeds(count: int, *, quick_count: int) -> list[object]:
+    """Returns `count` seeds as the parameters of a test. All but the first `quick_count` have the marker `slow`."""
+    slow_seeds = (pytest.param(seed, marks=pytest.mark.slow) for seed in range(quick_count, count))
+    return [*range(quick_count), *slow_seeds]

@@ -492,6 +492,8 @@ async def test_a_failed_upload_loses_nothing(system: System, monkeypatch: pytest
     assert await content(await system.run_restore()) == await content(system.data_dir)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_restore_needs_an_empty_directory_or_its_own_remains(system: System) -> None:
     await system.step()
     target = await system.run_restore()

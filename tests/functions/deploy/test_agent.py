@@ -143,6 +143,7 @@ def read_parent_pid(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
+@pytest.mark.slow
 async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the_instance(
     deployed_system: System,
 ) -> None:
@@ -170,6 +171,7 @@ async def test_a_hook_gets_exactly_the_environment_that_codedeploy_gives_and_the
     }
 
 
+@pytest.mark.slow
 async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_downloaded(
     deployed_system: System,
 ) -> None:
@@ -188,6 +190,7 @@ async def test_scripts_come_from_the_installed_revision_until_the_new_one_is_dow
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after", "code", "message"),
     [
@@ -230,6 +233,7 @@ async def test_a_hook_that_does_not_end_is_stopped_with_all_that_it_started(
     await eventually(lambda: not any(map(is_left, Path("/proc").glob("[0-9]*/environ"))), "what it started is gone")
 
 
+@pytest.mark.slow
 async def test_the_deployment_decides_about_existing_files_unless_the_appspec_does(deployed_system: System) -> None:
     spec = "version: 0.0\nos: linux\nfiles:\n  - source: conf\n    destination: /\n"
     path = deployed_system.directory("i-1") / "root" / "conf"
@@ -284,6 +288,7 @@ async def test_the_revisions_of_a_deleted_group_are_deleted(
     assert (revisions / "other").exists()
 
 
+@pytest.mark.slow
 async def test_a_download_is_repeated_while_the_gateway_is_busy(
     deployed_system: System, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,6 +306,8 @@ async def test_a_download_is_repeated_while_the_gateway_is_busy(
     assert len(attempts) == 3
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @either
 async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(
     deployed_system: System, instance: str
@@ -326,6 +333,7 @@ async def test_commands_run_one_at_a_time_have_heartbeats_and_can_be_stopped(
     await last.assert_succeeds()
 
 
+@pytest.mark.slow
 @either
 @pytest.mark.parametrize("victims", ["agent", "child", "agent child", "terminated"])
 async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failure_is_reported(
@@ -357,6 +365,8 @@ async def test_whatever_process_of_the_agent_ends_its_script_ends_and_the_failur
     assert await sent.script() == script, "the command does not run again"
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_no_report_is_lost_while_the_gateway_is_away_and_the_agent_is_killed(deployed_system: System) -> None:
     sent = await send(deployed_system, hooks(AfterInstall=WAITS))
     await sent.script()
@@ -419,6 +429,7 @@ async def test_a_playbook_runs_as_another_user(deployed_system: System) -> None:
         assert (Path(directory) / "from-ansible").owner() == "nobody"
 
 
+@pytest.mark.slow
 async def test_a_second_agent_does_not_start_in_the_directory_of_another(deployed_system: System) -> None:
     command = [
         sys.executable,
@@ -450,6 +461,7 @@ async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_res
     assert [call.args[0] for call in poll.call_args_list] == [-1, 7, -1]
 
 
+@pytest.mark.slow
 async def test_the_agent_waits_with_a_small_part_of_the_standard_library_and_the_signer() -> None:
     code = (
         "import sys; old = {*sys.modules}; import sixfold_functions.deploy.agent.__main__; print(*{*sys.modules} - old)"
@@ -488,6 +500,7 @@ async def test_a_blocked_agent_is_replaced(tmp_path: Path, monkeypatch: pytest.M
     process.replace.assert_called_once()
 
 
+@pytest.mark.slow
 async def test_a_supervised_agent_ends_with_its_supervisor(deployed_system: System) -> None:
     system_file.write(
         deployed_system.data_dir,

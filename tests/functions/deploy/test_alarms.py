@@ -62,6 +62,7 @@ def get_stop_reason(cloud: Cloud, *names: str, ignore_errors: bool = False) -> s
     return reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "query", "state", "message"),
     [
@@ -86,6 +87,7 @@ def test_a_query_with_a_result_is_a_reason_to_stop_and_so_is_one_without_a_respo
     assert bool(get_stop_reason(cloud, name, ignore_errors=True)) == (state == "on")
 
 
+@pytest.mark.slow
 def test_a_query_to_an_unresponsive_server_times_out(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     """It accepts the connection."""
     monkeypatch.setattr(alarms, "QUERY_TIMEOUT_S", 0.2)
@@ -102,6 +104,7 @@ async def test_checks_that_have_piled_up_are_skipped(age_s: int, checks: int) ->
     assert check.call_count == checks
 
 
+@pytest.mark.slow
 def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: Cloud, prometheus: str) -> None:
     """CloudWatch's calls show the state, and neither remove nor reveal the server."""
     name = unique("alarm")
@@ -117,6 +120,7 @@ def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: C
     assert (description["StateValue"], prometheus in str(description)) == ("ALARM", False)
 
 
+@pytest.mark.slow
 def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
     """Bad input gets a sentence, and a password is not repeated."""
     name, sixfold = unique("freeze"), Sixfold(cloud.system.data_dir)
@@ -137,6 +141,7 @@ def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
         assert (message in printed, "secret" in printed) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["json", "query"])
 def test_cloudwatchs_calls_work_in_the_protocols_of_new_and_old_clients(protocol: str, cloud: Cloud) -> None:
     """PutMetricAlarm keeps the state of an alarm that exists."""
@@ -157,6 +162,7 @@ def test_cloudwatchs_calls_work_in_the_protocols_of_new_and_old_clients(protocol
     assert rejection(client.set_alarm_state, AlarmName=first, StateValue="OK", StateReason="")[0] == "ResourceNotFound"
 
 
+@pytest.mark.slow
 def test_cloudwatchs_calls_need_permissions(cloud: Cloud) -> None:
     """Who may turn an alarm off may let a bad revision through."""
     unprivileged, names = cloud.caller(service="cloudwatch"), {"AlarmNames": ["a"]}

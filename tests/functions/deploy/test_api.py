@@ -29,6 +29,8 @@ from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, owners, registration
 from sixfold_functions.deploy.api import revisions, service
 
+pytestmark = pytest.mark.slow
+
 ARN = "arn:aws:codedeploy:local:000000000000:"
 PAGE = Page(ROOT / "docs" / "services" / "codedeploy-api.md")
 TRAFFIC = {"deploymentType": "IN_PLACE", "deploymentOption": "WITH_TRAFFIC_CONTROL"}
@@ -146,6 +148,7 @@ def test_a_role_needs_permission_to_be_passed_and_tags_need_their_own(cloud: Clo
     assert api.get_deployment_group(**parameters)["deploymentGroupInfo"]["serviceRoleArn"] == cloud.role
 
 
+@pytest.mark.integrity
 def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud) -> None:
     """Reads that are allowed are not."""
     name = unique("audited")
@@ -278,6 +281,7 @@ def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_depl
     assert cloud.loop.call(catalog.read, cloud.system.process).find_application(names["applicationName"]) is None
 
 
+@pytest.mark.integrity
 def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
     cloud: Cloud, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,7 +335,6 @@ def balancer(needs_haproxy: None, cloud: Cloud, tmp_path: Path) -> Iterator[str]
         yield site.balancer.name
 
 
-@pytest.mark.slow
 def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, balancer: str) -> None:
     """Each call ends only its own wait. The group then has the new instances."""
     names = cloud.group(
@@ -367,7 +370,6 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
     )
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tmp_path: Path) -> None:
     """Line by line, in a shell. Its waiter looks every 15 seconds."""

@@ -43,6 +43,7 @@ def test_responses_match_those_of_aws(case: dict[str, Any], cloud: Cloud) -> Non
     cases.run(case, cloud.account)
 
 
+@pytest.mark.slow
 def test_a_hooks_environment_names_the_deployment_and_its_group_as_the_api_does(cloud: Cloud) -> None:
     """The script prints it."""
     group = cloud.group(agents=1)
@@ -53,6 +54,7 @@ def test_a_hooks_environment_names_the_deployment_and_its_group_as_the_api_does(
     assert " ".join([*group.values(), deployment["deploymentId"], group_id, "AfterInstall"]) in log_tail
 
 
+@pytest.mark.slow
 def test_application_stop_is_the_installed_revisions_and_its_failure_stops_the_next(cloud: Cloud) -> None:
     """Until the deployment ignores such failures."""
     group = cloud.group(agents=1)
@@ -73,6 +75,7 @@ def test_application_stop_is_the_installed_revisions_and_its_failure_stops_the_n
     assert read_installed(cloud, group) == {"app.txt": "B"}
 
 
+@pytest.mark.slow
 def test_a_hook_that_fails_skips_all_later_events_and_nothing_is_installed(cloud: Cloud) -> None:
     """The earlier revision's files stay."""
     group = cloud.group(agents=1)
@@ -87,6 +90,7 @@ def test_a_hook_that_fails_skips_all_later_events_and_nothing_is_installed(cloud
     assert read_installed(cloud, group) == {"app.txt": "A"}
 
 
+@pytest.mark.slow
 def test_a_file_that_no_deployment_installed_stops_the_next_and_takes_the_installed_files(cloud: Cloud) -> None:
     """Install removes the earlier revision's files before it copies."""
     group = cloud.group(agents=1)
@@ -102,6 +106,7 @@ def test_a_file_that_no_deployment_installed_stops_the_next_and_takes_the_instal
     assert read_installed(cloud, group) == {"app.txt": "B", "extra.txt": "B"}
 
 
+@pytest.mark.slow
 def test_a_failed_deployment_is_rolled_back_by_a_new_one_which_names_what_it_undoes(cloud: Cloud) -> None:
     """Both know each other, and the group counts the rollback as its last success."""
     group = cloud.group(agents=1, autoRollbackConfiguration={"enabled": True, "events": ["DEPLOYMENT_FAILURE"]})
@@ -118,6 +123,7 @@ def test_a_failed_deployment_is_rolled_back_by_a_new_one_which_names_what_it_und
     assert (info["lastSuccessfulDeployment"]["deploymentId"], info["targetRevision"]) == (rollback_id, good["revision"])
 
 
+@pytest.mark.slow
 def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Cloud) -> None:
     """The hook waits for a file, so the counts stand still while they are read."""
     group, one_at_a_time = cloud.group(agents=2), unique("config")
@@ -138,6 +144,7 @@ def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Clou
         assert deployment["deploymentOverview"]["Succeeded"] == 2
 
 
+@pytest.mark.slow
 def test_an_alarm_that_is_on_stops_a_new_deployment_before_any_hook_runs(cloud: Cloud) -> None:
     """A deployment can turn the group's alarms off for itself."""
     alarm = unique("alarm")

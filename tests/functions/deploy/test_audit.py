@@ -81,6 +81,8 @@ async def test_every_command_is_classified() -> None:
     assert set(list_commands(main.app)) == READING | {command for command, *_ in CHANGING}
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_every_changing_command_leaves_one_audit_record_without_secrets(system: System, tmp_path: Path) -> None:
     sixfold = Sixfold(system.data_dir)
     system_file.write(system.data_dir, system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url=system.url))

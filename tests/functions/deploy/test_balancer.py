@@ -165,6 +165,7 @@ async def site(
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["tcp", "unix"], indirect=True)
 async def test_a_server_is_not_drained_while_the_process_before_a_reload_has_a_request_at_it(site: Site) -> None:
     async with site.request_at_a():
@@ -215,6 +216,7 @@ async def test_an_instance_gets_traffic_at_its_current_address_only_when_it_is_h
     assert (await site.balancer.read(site.directory)).servers["c"].address.startswith(ADDRESSES["b"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["tags", "deregistered", "filters", "fleet", "balancer", "deleted"])
 async def test_an_instance_that_its_group_no_longer_selects_is_drained_and_stays_out(site: Site, cause: str) -> None:
     process, name = site.system.process, site.balancer.name
@@ -252,6 +254,7 @@ async def test_an_instance_that_its_group_no_longer_selects_is_drained_and_stays
     await site.wait_for_servers()  # the last one leaves too
 
 
+@pytest.mark.slow
 async def test_every_request_is_reported_in_time_with_the_reason(site: Site) -> None:
     await site.set(drain_s=0.3, health_s=0.3)
     site.unhealthy.add("b")

@@ -24,7 +24,7 @@ from sixfold_functions.deploy.cli import progress
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 CREATE = ("create", "--group", "production", "--application", "web", "--directory")
 
 
@@ -126,7 +126,6 @@ async def test_a_deregistered_instance_gets_no_deployments(system: System) -> No
     assert remaining == ["f-2"]
 
 
-@pytest.mark.slow
 async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(system: System, tmp_path: Path) -> None:
     for name in ("p-1", "p-2", "p-3"):
         await system.start_agent(name, "paused")

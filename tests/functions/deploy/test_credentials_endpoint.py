@@ -39,7 +39,7 @@ from sixfold_functions.iam.capability import capability as identity
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")  # one system for all
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]  # one system for all
 EXAMPLE = ROOT / "examples" / "07-encrypted-configuration"
 PASSWORD = "correct horse"
 
@@ -90,7 +90,6 @@ def build_settings(system: System, instance: str) -> Settings:
     return Settings(instance, system.url, str(system.directory(instance)), str(credential), public_key="unused")
 
 
-@pytest.mark.slow
 async def test_the_example_opens_its_settings_as_its_page_says(system: System) -> None:
     directory = system.data_dir.parent
     copy = shutil.copytree(EXAMPLE, directory / "examples" / EXAMPLE.name)

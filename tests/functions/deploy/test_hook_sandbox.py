@@ -22,7 +22,7 @@ from sixfold_functions.deploy.agent import hook_script
 from sixfold_functions.deploy.agent.service import get_instance_directory
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
 
-pytestmark = pytest.mark.needs("bwrap")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap")]
 
 SECRET = "the-secret-of-the-operator"
 
@@ -119,7 +119,6 @@ exec sleep 300
     await eventually(lambda: not leftovers.is_alive(pid), "the next deployment has stopped it")
 
 
-@pytest.mark.slow
 async def test_a_hook_that_takes_too_long_may_end_by_itself(system: System) -> None:
     await system.start_agent("i-1", local=True)
     files = hooks(
@@ -137,7 +136,6 @@ async def test_a_failing_hook_says_what_the_likely_cause_is(system: System) -> N
     assert "its lines end with CRLF" in (await system.deploy("d2", files)).reason
 
 
-@pytest.mark.slow
 async def test_no_link_that_a_hook_leaves_leads_the_agent_out(system: System) -> None:
     await system.start_agent("i-1", local=True)
     token = system.data_dir / "credentials" / "bootstrap.token"

@@ -36,6 +36,7 @@ async def payroll(system: System) -> System:
     return system
 
 
+@pytest.mark.slow
 async def test_an_agent_rejects_forged_and_repeated_commands(payroll: System) -> None:
     assert (await payroll.deploy("d1", HOOK, group="payroll")).status == "Succeeded"
     genuine = await payroll.wait_for_command("d1")
@@ -55,6 +56,7 @@ async def test_an_agent_rejects_forged_and_repeated_commands(payroll: System) ->
     assert "rejected a command" in payroll.log("i-1")
 
 
+@pytest.mark.slow
 async def test_the_commands_of_a_deployment_end_with_it(system: System) -> None:
     """After a restore, or on a new machine, an agent does not know which commands it has run."""
     await system.start_agent("restored", "restored")
@@ -81,6 +83,7 @@ async def test_a_fake_gateway_gets_no_secret_of_an_instance(tmp_path: Path) -> N
     assert credential.read_bytes().strip() not in requests[0]
 
 
+@pytest.mark.slow
 async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
     operator = {"Authorization": f"Bearer {credentials.read_token(credentials.bootstrap(system.data_dir))}"}
     query = "?after=-1&wait=0"
@@ -96,6 +99,7 @@ async def test_an_agent_sees_its_own_commands_only(system: System) -> None:
             assert (await client.request(method, path, headers=operator)).status_code == 403
 
 
+@pytest.mark.slow
 async def test_an_instance_is_in_the_group_of_its_credential_whatever_it_says(payroll: System) -> None:
     async with payroll.client("i-0") as client:
         assert (await client.get("/deploy/agents/i-0/commands?group=payroll&fleet=payroll")).status_code == 200
@@ -115,6 +119,7 @@ async def test_an_artifact_is_given_only_to_an_instance_that_is_to_install_it(pa
         assert (await own.get(f"/deploy/artifacts/{'0' * 64}")).status_code == 403
 
 
+@pytest.mark.slow
 async def test_what_an_instance_reports_is_its_own_in_its_own_group(payroll: System) -> None:
     async with payroll.client("victim", "victims") as victim, payroll.client("i-4") as other:
         await victim.get("/deploy/agents/victim/commands")
@@ -127,6 +132,7 @@ async def test_what_an_instance_reports_is_its_own_in_its_own_group(payroll: Sys
     assert "failed: says victim" in (await payroll.wait_for_finish("claimed")).reason
 
 
+@pytest.mark.slow
 async def test_an_instance_that_was_moved_gets_no_commands_of_its_old_group(system: System) -> None:
     async with system.client("mover", "old") as client:
         await client.get("/deploy/agents/mover/commands")
@@ -142,6 +148,7 @@ async def test_an_instance_that_was_moved_gets_no_commands_of_its_old_group(syst
         assert (await client.get(f"/deploy/artifacts/{artifact}")).status_code == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("per_caller_max", "served"), [(2, 2), (100, routes.DOWNLOADS_MAX)])
 async def test_downloads_take_turns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, per_caller_max: int, served: int
@@ -169,6 +176,7 @@ async def test_downloads_take_turns(
         await eventually(is_served, "a turn is free again")
 
 
+@pytest.mark.slow
 async def test_nonsense_is_rejected_with_what_was_expected(system: System) -> None:
     report = {"group_id": "g", "deployment_id": "d", "command_id": "c", "status": "Failed"}
     async with system.client("i-6") as client:
@@ -190,6 +198,7 @@ async def test_nonsense_is_rejected_with_what_was_expected(system: System) -> No
     assert len([event for event in await system.events(DeploymentStepReported) if event.instance == "i-6"]) == 1
 
 
+@pytest.mark.slow
 async def test_a_poll_waits_for_a_command_and_returns_when_the_gateway_stops(system: System) -> None:
     """Another gateway, which hears of the command a moment later, gives its artifact, too."""
     async with system.client("poller", "polling") as client:

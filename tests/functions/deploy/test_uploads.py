@@ -30,6 +30,8 @@ from sixfold_functions.deploy.api import s3 as api
 from sixfold_functions.deploy.capability import capability
 from sixfold_functions.deploy.revision import sources, uploads
 
+pytestmark = pytest.mark.slow
+
 BUCKET = "sixfold-releases"
 DAY_MS = 24 * 3600 * 1000
 
@@ -220,7 +222,6 @@ async def test_a_changed_or_truncated_body_is_rejected(algorithm: str) -> None:
                     await read_body(damaged, headers)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_aws_command_line_uploads_revisions(cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The documented commands, with a revision that both of them upload in parts."""

@@ -43,6 +43,7 @@ async def create_user(system: System, home: Path, *statements: Mapping[str, Any]
     return create_user_git(system.url, home, key["AccessKeyId"], key["SecretAccessKey"])
 
 
+@pytest.mark.slow
 async def test_a_user_pulls_and_pushes_what_policies_allow(system: System, tmp_path: Path) -> None:
     url = f"{system.url}/git/web"
     ann = await create_user(system, tmp_path / "ann", allow("GitPull", "GitPush"))
@@ -93,6 +94,7 @@ async def test_the_region_of_a_signature_does_not_avoid_a_deny(system: System) -
     assert await principals.call(principals.client(system, "kms", key).list_keys)
 
 
+@pytest.mark.slow
 async def test_git_login_sets_git_up_for_a_gateway(system: System, tmp_path: Path) -> None:
     key = await principals.create_user(system, "ann", allow("GitPull", "GitPush"))
     base_environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "GIT_TERMINAL_PROMPT": "0"}

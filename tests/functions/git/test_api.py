@@ -258,6 +258,8 @@ def test_what_cannot_be_done_is_rejected_with_its_code_and_stores_nothing(
     assert (cloud.tip(shop), sorted(objects.rglob("*"))) == (tip, before)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_a_commit_moves_copies_and_deletes_files_as_git_would(cloud: Cloud) -> None:
     """A file of 6 MB fits in a call. Git's own checks accept the repository, with names whose order is special."""
     name, large = cloud.create_repository({"a/b/c": "c", "d/e": "e", "f": "f", "run": "r"}), os.urandom(6_000_000)

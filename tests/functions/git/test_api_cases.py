@@ -42,6 +42,7 @@ def call_concurrently(call: Any, *calls: Json) -> tuple[list[Json], list[tuple[s
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [*cases.cases("codecommit"), *cases.cases("codecommit-calls"), *cases.cases("codecommit-rules")]
 )

@@ -19,6 +19,8 @@ from sixfold_events.types.git import GitPushed
 from sixfold_functions.git import lfs_check
 from sixfold_functions.git.client import GitRepositories
 
+pytestmark = pytest.mark.slow
+
 TRACKED = "*.bin filter=lfs diff=lfs merge=lfs -text\n"
 ELSEWHERE = "[lfs]\n\turl = https://lfs.example.com/shop\n"
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{hashlib.sha256(b'lost').hexdigest()}\nsize 4\n"
@@ -99,7 +101,6 @@ def run_script(cloud: Cloud, directory: Path, script: str) -> str:
     return result.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.needs("git-lfs")
 @pytest.mark.integrity
 def test_the_commands_of_the_page_move_a_repository(cloud: Cloud, tmp_path: Path) -> None:
@@ -123,7 +124,6 @@ def test_the_commands_of_the_page_move_a_repository(cloud: Cloud, tmp_path: Path
         assert repositories.lfs.has(repositories.path("shop"), hashlib.sha256(content).hexdigest(), len(content))
 
 
-@pytest.mark.slow
 def test_a_mirror_of_a_working_copy_says_how_to_push_its_branches(cloud: Cloud, tmp_path: Path) -> None:
     output = run_script(
         cloud,

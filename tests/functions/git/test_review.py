@@ -38,6 +38,8 @@ from sixfold_functions.git.api.pull_requests import save
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.review import entries, statuses
 
+pytestmark = pytest.mark.slow
+
 PAGE = Page(ROOT / "docs" / "services" / "pull-requests.md")
 POLICIES = [block.text for block in PAGE.blocks if block.kind == "json"]
 ALL = {"Action": "codecommit:*", "Resource": "*"}
@@ -280,6 +282,7 @@ def test_approvals_count_for_one_revision_and_never_those_of_author_and_last_pus
     ]
 
 
+@pytest.mark.integrity
 def test_the_events_of_a_pull_request_come_in_pages_and_in_order(cloud: Cloud, pull: Pull) -> None:
     pull.approve(cloud.api)
     cloud.api.merge_pull_request_by_fast_forward(**pull.identifiers)
@@ -389,6 +392,7 @@ def test_a_comment_keeps_its_place_after_a_forced_push_and_gc(cloud: Cloud, pull
     assert not [event for event in cloud.events(GitPushed) if event.ref.startswith("refs/sixfold")]
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("dies_in", ["refs.update", "api.pull_requests.save"])
 def test_a_merge_that_dies_before_or_after_it_moves_the_branch_happens_once(
     cloud: Cloud, pull: Pull, operator: User, dies_in: str
@@ -526,7 +530,6 @@ def test_commands_explain_their_rejections(
         assert (outcome[0], expected_text in outcome[1]) == (code, True), f"{line}\n{outcome[1]}"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_team_that_types_what_the_page_shows_merges_its_change(tmp_path: Path) -> None:
     """Everybody has the page's policy and an own home directory; only the operator has the data directory."""

@@ -31,6 +31,7 @@ def entry(name: bytes, mode: bytes, oid: str) -> bytes:
     return mode + b" " + name + b"\0" + bytes.fromhex(oid)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", ["file", "directory", "message"])
 async def test_what_is_too_large_is_rejected_before_it_is_in_memory(
     large: str, web: Path, repositories: GitRepositories

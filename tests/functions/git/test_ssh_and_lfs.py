@@ -44,7 +44,7 @@ from sixfold_functions.git.client import GitRepositories, LfsObjectError
 from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
 
-pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
 both_ways = pytest.mark.parametrize("way", ["http", "ssh"])
 NUMBERS = itertools.count()
 CONTENT = random.Random(24).randbytes(600_000)
@@ -139,6 +139,7 @@ async def team(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Team]:
         yield running_team
 
 
+@pytest.mark.integrity
 @both_ways
 async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(team: Team, way: str) -> None:
     git, (name, directory) = team.ann.git, await team.create_repository(way)
@@ -161,7 +162,6 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
         assert await git.head(git.home / f"{name}-{version}") == head
 
 
-@pytest.mark.slow
 @both_ways
 async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
     git, (name, directory) = team.ann.git, await team.create_repository(way)
@@ -212,6 +212,7 @@ async def test_only_a_user_who_may_push_sees_the_refs_for_a_push_and_uploads(tea
             assert [completed.exit_status for completed in results] == [0, 1]
 
 
+@pytest.mark.integrity
 @both_ways
 async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str) -> None:
     git, (name, directory) = team.ann.git, await team.create_repository(way)

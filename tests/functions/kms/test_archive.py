@@ -157,6 +157,8 @@ def fail_once(audited: Audited, step: int) -> Iterator[list[int]]:
         yield failures
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_failure_at_any_step_loses_no_entry(
     bus_location: buses.BusLocation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +187,8 @@ async def test_a_failure_at_any_step_loses_no_entry(
         assert min(path.name for path in audited.directory.iterdir()) == segments.format_name(5)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_each_changed_missing_or_reordered_segment_is_named(audited: Audited) -> None:
     rng = random.Random(2)
     await audited.add_calls(rng, 40)

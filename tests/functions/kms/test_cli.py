@@ -121,6 +121,7 @@ def test_invalid_input_is_reported_and_changes_nothing(sixfold: Sixfold, tmp_pat
     assert asyncio.run(list_nonempty_topics()) == []
 
 
+@pytest.mark.slow
 def test_a_root_key_is_sealed_by_a_passphrase_from_a_file(sixfold: Sixfold, tmp_path: Path) -> None:
     passphrase = tmp_path / "passphrase"
     passphrase.write_text("correct horse battery")
@@ -299,6 +300,8 @@ for left in itertools.count(1):
 """
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_a_rotation_that_is_killed_leaves_a_root_key_that_opens(tmp_path: Path) -> None:
     """SIGKILL before each call that opens, syncs, replaces or closes a file, one rotation for each."""
     root_key.create(tmp_path)

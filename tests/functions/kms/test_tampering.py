@@ -193,6 +193,8 @@ def node(*args: str) -> subprocess.CompletedProcess[str]:
         missing("node is missing; install the package nodejs")
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_javascript_verifier_agrees_on_every_case(files: Files) -> None:
     files.write([*LINKS, *chain(2, "other")], NOTES, NOTES[1:2])
     outcome = node("trail", files.path("key"), files.path("links"), files.path("notes"))

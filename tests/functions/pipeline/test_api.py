@@ -30,6 +30,8 @@ from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.pipeline.api import service
 
+pytestmark = pytest.mark.slow
+
 ARN = "arn:aws:codepipeline:local:000000000000:"
 UUID = "11111111-2222-4333-8444-555555555555"
 PAGE = Page(ROOT / "docs" / "services" / "codepipeline-api.md")
@@ -81,7 +83,6 @@ def build_sample(shape: Any, name: str = "") -> Any:
     return special.get(name) or next(iter(shape.metadata.get("enum", ())), defaults[shape.type_name])
 
 
-@pytest.mark.slow
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud) -> None:
     """The operator gets a response, or one of AWS's errors for that operation. The page names those that never succeed."""
     model, unprivileged = models.load_model("codepipeline"), cloud.caller(service="codepipeline")
@@ -210,7 +211,6 @@ def test_a_faulty_declaration_is_rejected_with_its_code(
     assert (actual_code.removeprefix("Invalid"), text in message) == (f"{code}Exception", True), message
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("environment")
 def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_deployed(cloud: Cloud) -> None:
     """Variables and artifacts go from action to action. Other commits start nothing."""
@@ -457,7 +457,6 @@ def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_
     assert post("main") == 404
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("environment")
 def test_the_documented_session_works_with_the_aws_command_line(cloud: Cloud, tmp_path: Path) -> None:

@@ -74,6 +74,7 @@ def read_audited_actions(sixfold: Sixfold, pipeline: str) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Sixfold, tmp_path: Path) -> None:
     commit = push(sixfold, tmp_path, "shop", RELEASE, "-o", "ci.variable=CODE=7")
     followed = sixfold.spawn("pipeline", "logs", "shop", "--commit", commit, "--follow", timeout_s=200)
@@ -95,6 +96,7 @@ def test_a_failed_execution_shows_its_tests_and_logs_and_is_retried(sixfold: Six
     assert read_audited_actions(sixfold, "shop") == ["RetryStageExecution"]
 
 
+@pytest.mark.slow
 def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, tmp_path: Path) -> None:
     waits = "{name: wait, category: Test, commands: ['echo begun; sleep 3600']}"
     push(sixfold, tmp_path, "live", f"version: 1\nstages: [{{name: test, actions: [{waits}]}}]")
@@ -120,6 +122,7 @@ def test_a_log_is_served_live_to_those_whose_policy_allows_it(sixfold: Sixfold, 
         assert "begun" not in list(lines)
 
 
+@pytest.mark.slow
 def test_a_release_is_approved_paused_overridden_rolled_back_and_stopped(sixfold: Sixfold, tmp_path: Path) -> None:
     push(sixfold, tmp_path, "site", RELEASE.replace("matrix: {N: [1, 2]}, ", ""), "-o", "ci.skip")
     eventually_sync(

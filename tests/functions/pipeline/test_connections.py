@@ -34,6 +34,8 @@ from sixfold_functions.pipeline import catalog, handlers, triggers
 from sixfold_functions.pipeline.api import connections
 from sixfold_functions.pipeline.api.service import CODEPIPELINE
 
+pytestmark = pytest.mark.slow
+
 MIRROR, REPORT = (
     dataclasses.replace(handler, retry=Retry(attempts_max=4, backoff_s=0.01))
     for handler in (handlers.mirror, handlers.report)
@@ -96,6 +98,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
                 yield Site(harness, provider, http, git)
 
 
+@pytest.mark.integrity
 @BOTH
 async def test_a_push_reaches_the_mirror_once_however_often_it_is_delivered(site: Site, kind: str) -> None:
     """Connecting starts nothing. Forced pushes, tags and deletions follow, and a late delivery moves no ref back."""
@@ -128,6 +131,7 @@ async def test_tags_that_are_reported_separately_count_as_one_push(site: Site) -
     assert [event.ref.removeprefix("refs/tags/") for event in events if not event.is_bulk] == ["v1.9", "v1.10", "v3"]
 
 
+@pytest.mark.integrity
 @BOTH
 async def test_each_change_of_a_pull_request_is_published_once_with_its_commits(site: Site, kind: str) -> None:
     """Also if all deliveries are replayed. The merge does not count as a push of the one who closed it."""
@@ -222,6 +226,7 @@ async def test_a_commit_that_a_push_would_be_rejected_for_is_not_fetched(site: S
     assert ("missingEmail" in str(letter), await site.pushes()) == (True, [])
 
 
+@pytest.mark.integrity
 @BOTH
 async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secret(site: Site, kind: str) -> None:
     """A rejection that no retry can change is a dead letter, and the next status follows."""

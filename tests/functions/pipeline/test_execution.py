@@ -281,6 +281,8 @@ def test_pull_requests_that_fill_their_queue_fail_with_the_reason_and_leave_room
     assert (status.state, "limit for concurrent" in status.description) == ("failure", True)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @settings(max_examples=25, deadline=None)
 @given(
     st.sampled_from([PLAIN, APPROVAL_BEFORE, UNDO, TWO_GROUPS]),
@@ -473,6 +475,8 @@ STEP = st.tuples(
 )
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @settings(max_examples=60, deadline=None)
 @given(st.sampled_from([PLAIN, ORDERED, ENTRY, SKIP, UNDO, BACK_IF, AGAIN]), st.lists(STEP, min_size=20, max_size=30))
 def test_no_order_of_requests_puts_two_executions_into_a_stage_or_leaves_one_stuck(

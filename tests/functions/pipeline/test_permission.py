@@ -11,6 +11,8 @@ from sixfold_events.types.deploy import DeploymentRequested
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.deploy import catalog as deploy_catalog
 
+pytestmark = pytest.mark.slow
+
 OPERATOR, ANN = "operator:bootstrap", "user:ann"
 BUILD = """\
 version: 1

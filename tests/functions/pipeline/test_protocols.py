@@ -13,6 +13,8 @@ from tests.functions.pipeline.cloud import Cloud, action, stage
 
 from sixfold import credentials
 
+pytestmark = pytest.mark.slow
+
 
 def create_client(cloud: Cloud, service: str, secret: str = "") -> Any:
     account = Account(cloud.system.url, secret or credentials.read_token(credentials.bootstrap(cloud.system.data_dir)))

@@ -20,6 +20,8 @@ from sixfold_functions.git.review import statuses
 from sixfold_functions.pipeline import definition, handlers
 from sixfold_functions.pipeline.build import processes
 
+pytestmark = pytest.mark.slow
+
 GATE = "stages: [{name: gate, actions: [{name: gate, category: Approval}]}]\nversion: 1\n"
 PULLS = f"on: {{pull_requests: {{branches: [main, lax]}}, paths: ['src*']}}\n{GATE}"
 PUSHES = f"on: {{branches: ['topic*'], paths: ['src*']}}\n{GATE}"

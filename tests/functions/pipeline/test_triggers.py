@@ -7,6 +7,7 @@ import io
 import tarfile
 from typing import Any
 
+import pytest
 from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
@@ -67,6 +68,7 @@ def build_change(description: str, old: str, new: str, options: tuple[str, ...] 
     )
 
 
+@pytest.mark.slow
 async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Harness, world: World) -> None:
     await harness.stop()
     commits, without_pipeline = {}, await world.git.head(world.directory)
@@ -98,6 +100,8 @@ async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Ha
     )
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Harness, world: World) -> None:
     await world.git("push", "--quiet", "origin", "HEAD:master", cwd=world.directory)
     await GitRepositories(harness.data_dir).set_default_branch("web", "master")
@@ -121,6 +125,7 @@ async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Ha
     assert execution.reason == f"deploy/ship: deployment {request.deployment_id} to live failed: i-1 failed"
 
 
+@pytest.mark.slow
 async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for_it(
     harness: Harness, world: World
 ) -> None:
@@ -133,6 +138,7 @@ async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for
         assert (request.origin.commit, "Manual" in request.declaration) == (commit, True)
 
 
+@pytest.mark.slow
 async def test_an_operators_pull_request_does_not_get_the_operators_permissions(harness: Harness, world: World) -> None:
     commit = await world.run(f"on: {{pull_requests: }}\n{SHIP}")
     await harness.publish(build_change("OPEN main", commit, commit))
@@ -141,6 +147,7 @@ async def test_an_operators_pull_request_does_not_get_the_operators_permissions(
     assert "a pull request is not an operator" in execution.reason
 
 
+@pytest.mark.slow
 async def test_rules_pass_or_fail_with_their_reason(harness: Harness, world: World) -> None:
     rules = {
         "VariableCheck, configuration: {Variable: '#{source.BranchName}', Operator: MATCHES, Value: 'ma.n'}": "is true",
@@ -183,6 +190,7 @@ def test_a_window_opens_at_the_first_minute_that_matches_in_its_time_zone() -> N
     assert f"{tasks.find_window_start('0 30 3 ? * 1', 'UTC', friday):%A %H:%M}" == "Sunday 03:30"
 
 
+@pytest.mark.slow
 async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its_sequence(
     harness: Harness, world: World
 ) -> None:
@@ -201,6 +209,7 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
     assert (await world.executions(), list(await harness.table(handlers.advance, "state"))) == ([], [web])
 
 
+@pytest.mark.slow
 async def test_no_name_of_a_pipeline_reaches_the_rows_of_another(harness: Harness, world: World) -> None:
     await world.run(GATE)
     before = await harness.table(handlers.advance, "state")

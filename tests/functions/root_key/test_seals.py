@@ -108,7 +108,7 @@ def softhsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tokens
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=[pytest.param(kind, marks=pytest.mark.slow if kind == "pkcs11" else ()) for kind in KINDS])
 def case(request: pytest.FixtureRequest, tmp_path: Path) -> SealCase:
     """A seal of each kind."""
     if request.param == "pkcs11":
@@ -184,6 +184,7 @@ def test_a_rotation_makes_another_key_and_leaves_the_old_seal_as_it_was(case: Se
             seal.unwrap(foreign, AAD)
 
 
+@pytest.mark.slow
 def test_the_root_key_cannot_be_read_out_of_the_token(softhsm: Path) -> None:
     seal = TokenSeal.new(softhsm_module(), "sixfold", PIN)
     wrapped = seal.wrap(CONTENT, AAD)
@@ -220,6 +221,7 @@ def test_a_wrong_pin_is_sent_to_the_token_only_once(softhsm: Path, monkeypatch: 
         seal.open(UnsealSecret(shared_secret=b"\xff" * 32))  # the key of another seal is no PIN
 
 
+@pytest.mark.slow
 async def test_a_process_gets_its_keys_when_the_token_is_back(
     softhsm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -110,6 +110,8 @@ def test_a_record_with_any_bit_flipped_is_rejected() -> None:
         assert cipher.parse_key_id(changed) != key_id or decryptor.decrypt(changed) is None
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_no_nonce_is_used_twice_by_restarts_or_forks() -> None:
     """Equal plaintexts give equal ciphertexts exactly if key and nonce are equal."""
     program = """
@@ -125,6 +127,8 @@ for _ in range(3):
     assert len(ciphertexts) == len(set(ciphertexts)) == 14
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_no_client_gets_a_clear_record_onto_the_bus(
     volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +158,7 @@ async def test_no_client_gets_a_clear_record_onto_the_bus(
     assert search(volume.data_dir, SECRET) == set()
 
 
+@pytest.mark.slow
 async def test_a_used_volume_cannot_be_encrypted_but_a_new_one_with_its_name_can(
     volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,6 +185,7 @@ async def test_a_used_volume_cannot_be_encrypted_but_a_new_one_with_its_name_can
     assert search(volume.data_dir, SECRET) == set()
 
 
+@pytest.mark.slow
 async def test_a_writer_that_names_a_key_is_ready_only_if_the_volume_is_encrypted(volume: InProcessVolume) -> None:
     volume.writer_options = {"kms-key": "alias/missing"}
     with pytest.raises(volumes.KeyAccessDeniedError, match="kms create-key"):
@@ -193,6 +199,7 @@ async def test_a_writer_that_names_a_key_is_ready_only_if_the_volume_is_encrypte
     await volume.start("writer")  # later starts wait for neither KMS nor the nodes
 
 
+@pytest.mark.slow
 async def test_the_example_of_the_page_continues_at_its_snapshot(volume: InProcessVolume) -> None:
     example: dict[str, Any] = {}
     exec("".join(block.text for block in PAGE.blocks if block.kind == "python"), example)
@@ -201,6 +208,7 @@ async def test_the_example_of_the_page_continues_at_its_snapshot(volume: InProce
         assert await example["count_bytes"](await example["append"](), volume.data_dir) == total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kms_keys", [("", KMS_KEY, ""), (KMS_KEY, "", KMS_KEY)])
 async def test_concurrent_first_writers_follow_the_first_decision(
     volume: InProcessVolume, kms_keys: Sequence[str]
@@ -212,6 +220,8 @@ async def test_concurrent_first_writers_follow_the_first_decision(
         assert all(bool(key.wrapped_key) == late.is_encrypted for key in late.keys)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_running_clients_follow_rotations_and_survive_an_outage_of_kms(
     volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +249,8 @@ async def test_running_clients_follow_rotations_and_survive_an_outage_of_kms(
         assert await eventually(lambda: read_last(lsn), "it is readable") == [SECRET]
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_limits_are_those_of_the_plaintext_and_changed_records_are_named(volume: InProcessVolume) -> None:
     largest, settings = os.urandom(512 * 1024), volumes.read_settings({"kms-key": KMS_KEY}, os.environ)
     async with volumes.VolumeWriter(volume.bus, registry=volume.registry, name="w", key_settings=settings) as writer:
@@ -262,6 +274,7 @@ async def test_limits_are_those_of_the_plaintext_and_changed_records_are_named(v
         await volume.read(first_lsn=5)
 
 
+@pytest.mark.slow
 async def test_clients_stop_without_the_keys_until_the_backup_returns_them(
     volume: InProcessVolume, tmp_path: Path
 ) -> None:
@@ -290,6 +303,8 @@ async def test_clients_stop_without_the_keys_until_the_backup_returns_them(
     assert search(tmp_path, SECRET) == set()
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("way", ["clone", "restore", "same name"])
 async def test_a_backup_and_the_kms_key_are_enough_to_read_records_and_snapshots(
     volume: InProcessVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
@@ -322,6 +337,8 @@ async def test_a_backup_and_the_kms_key_are_enough_to_read_records_and_snapshots
     assert search(tmp_path, SECRET) == set()
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_moved_parts_of_a_snapshot_and_damaged_keys_of_a_backup_are_found(
     volume: InProcessVolume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

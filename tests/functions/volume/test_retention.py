@@ -466,6 +466,8 @@ def test_a_torn_slot_of_the_floor_leaves_the_other(collected: TrimmedVolume) -> 
     assert collected.is_caught_up()
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_a_loss_of_power_at_any_point_of_a_collection_loses_nothing() -> None:
     change, is_finished = 0, False
     while not is_finished:

@@ -61,6 +61,8 @@ async def get_node_health(volume: InProcessVolume, node: str) -> tuple[str, int]
     )
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_scrub_repairs_bits_and_sectors(volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch) -> None:
     sectors = BadSectors(monkeypatch)
     await volume.append_each(RECORDS)
@@ -169,6 +171,8 @@ def aside(volume: InProcessVolume, node: str) -> list[Path]:
     return sorted(directory.parent.glob(f"{directory.name}.damaged-*"))
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("how", ["rot", "tail", "sector"])
 async def test_a_damaged_node_catches_up_again(
     volume: InProcessVolume, how: str, monkeypatch: pytest.MonkeyPatch

@@ -88,6 +88,7 @@ async def test_a_handler_gets_the_kafka_event_and_the_context_of_lambda() -> Non
     assert environment["_HANDLER"].endswith("lambda_handlers.report_arguments")
 
 
+@pytest.mark.slow
 async def test_a_call_that_ends_or_blocks_its_process_is_one_failed_attempt() -> None:
     retry = Retry(attempts_max=2, backoff_s=0.01)
     function = lambda_function(lambda_handlers.ending, topics="orders", batch=Batch(size=1), retry=retry, timeout_s=1)
@@ -255,6 +256,7 @@ def expected(case: dict[str, Any]) -> dict[str, Any]:
     return expectation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [case for case in CASES if case not in NO_JSON], ids=lambda case: case["code"][-40:])
 async def test_every_handler_responds_as_on_aws(case: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "f.py").write_text(case["code"])

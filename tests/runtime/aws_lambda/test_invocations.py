@@ -56,6 +56,7 @@ async def test_boto3_invokes_a_function_with_its_event(served: LambdaGateway) ->
     )
 
 
+@pytest.mark.slow
 async def test_errors_have_the_format_of_lambda_and_do_not_end_the_gateway(served: LambdaGateway) -> None:
     for name, payload, kind, message in (
         ("unruly", {"name": "exit"}, "HandlerExitedError", "sys.exit(3)"),
@@ -109,6 +110,7 @@ async def test_a_dry_run_calls_no_function(served: LambdaGateway, capsys: pytest
     )
 
 
+@pytest.mark.slow
 async def test_invalid_invocations_have_the_errors_of_lambda(served: LambdaGateway) -> None:
     assert "Function not found" in await served.get_rejection("ResourceNotFoundException", FunctionName="nothing")
     await served.get_rejection("ResourceNotFoundException", FunctionName="echo", Qualifier="prod")
@@ -134,6 +136,7 @@ async def test_invalid_invocations_have_the_errors_of_lambda(served: LambdaGatew
         assert wrong.headers["x-amzn-errortype"] == "ValidationException"
 
 
+@pytest.mark.slow
 async def test_calls_run_side_by_side_up_to_a_limit_and_reuse_processes(
     served: LambdaGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +172,7 @@ async def test_boto3_lists_and_describes_functions(served: LambdaGateway) -> Non
 APP = Path(__file__).parents[3] / "examples" / "06-lambda" / "app.py"
 
 
+@pytest.mark.slow
 def test_a_handler_file_can_run_for_a_topic(sixfold: Sixfold) -> None:
     args = ["--lambda", f"{APP}:handler", "--topic", "orders", "--batch-size", "10", "--batch-window-s", "0"]
     process = sixfold.start("run", *args, "--attempts-max", "1")

@@ -223,6 +223,8 @@ async def test_a_mapping_runs_and_follows_its_changes(served: LambdaGateway) -> 
     assert set(numbers()[4:]) == {7}
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_latest_is_the_end_at_the_creation_unless_the_group_has_an_offset(served: LambdaGateway) -> None:
     await served.bus.create_topics([TopicSpec(name="orders", partitions=2)])
 
@@ -251,6 +253,7 @@ async def test_a_mapping_keeps_no_journal_that_would_blame_records_for_a_crash(s
         assert not list(served.process.data_dir.rglob("*.journal"))
 
 
+@pytest.mark.slow
 async def test_a_mapping_that_cannot_start_reports_the_reason_and_is_retried(
     served: LambdaGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:

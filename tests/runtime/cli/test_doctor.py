@@ -208,6 +208,7 @@ def test_a_check_of_a_capability_that_breaks_hides_no_other(sixfold: Sixfold, mo
     assert results["port"]["status"] == "ok"
 
 
+@pytest.mark.slow
 def test_a_halted_function_and_dead_letters_are_found_beside_sixfold_run(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.rewrite(ORDERS + UNDECLARED)
     with running(sixfold, "run", str(sixfold.app), ready="ready"):

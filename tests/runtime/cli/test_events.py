@@ -299,6 +299,7 @@ def measure_peak_bytes(sixfold: Sixfold, *args: str) -> int:
     return peak
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["--file", "--count", "dlq"])
 def test_memory_does_not_grow_with_the_number_of_events(
     sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch, source: str

@@ -224,6 +224,7 @@ def validate(document: Any) -> None:
     assert all(resolve(document, reference) for reference in references(document))
 
 
+@pytest.mark.slow
 def test_the_asyncapi_document_of_all_installed_functions_is_valid(sixfold: Sixfold) -> None:
     document = sixfold.json("asyncapi")
     assert len(references(document)) > 50

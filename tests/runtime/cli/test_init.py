@@ -45,6 +45,7 @@ def test_a_new_project_has_the_code_of_the_quickstart_and_no_sixfold_from_an_ind
     assert json.loads(metadata) == [f"sixfold @ {wheel.as_uri()}"]
 
 
+@pytest.mark.slow
 def test_the_wheel_of_a_project_has_the_files_of_a_released_wheel(sixfold: Sixfold, workspace: Path) -> None:
     sixfold.run_ok("init", "shop")
     [path] = workspace.glob("shop/vendor/*.whl")

@@ -44,6 +44,7 @@ SLOW = {
 """Modules that take long to import, each with its use."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "used"),
     [
@@ -261,6 +262,8 @@ def test_a_module_is_recognized_without_running_it(sixfold: Sixfold, monkeypatch
     assert [name for name in (*modules, *others) if user_code.is_module(name, load_catalog())] == modules
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_tail_waits_for_a_declared_topic_and_misses_none_of_its_events(sixfold: Sixfold, app: list[str]) -> None:
     tail = sixfold.start("tail", "order.placed", "--from", "latest", "--count", "1", *app)
     read_until(tail, "waiting for the topic order.placed")
@@ -292,6 +295,7 @@ def test_an_interrupt_has_exit_code_130(sixfold: Sixfold) -> None:
     assert "Traceback" not in rest
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None:
     sixfold.run_ok(
         "publish", "git.pushed", "--count", "2000", "--data", sixfold.run_ok("event", "sample", "git.pushed")
@@ -307,6 +311,7 @@ def test_a_closed_pipe_ends_a_command_without_an_error(sixfold: Sixfold) -> None
             assert tail.wait(timeout=HANG_TIMEOUT_S) == 141
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--json"]])
 def test_a_result_that_meets_a_closed_pipe_ends_with_141(sixfold: Sixfold, options: list[str]) -> None:
     read_fd, write_fd = os.pipe()
@@ -446,6 +451,7 @@ def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: s
         assert word not in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "unbuffered"), [([], "1"), (["--json"], "")])
 def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, form: list[str], unbuffered: str) -> None:
     command, environ = [*sixfold.command, "functions", *form], {**os.environ, "PYTHONUNBUFFERED": unbuffered}

@@ -33,6 +33,7 @@ def wait_for_accepted(sixfold: Sixfold, count: int) -> list[str]:
     return sorted(json.loads(line)["data"]["order_id"] for line in lines)
 
 
+@pytest.mark.slow
 def test_a_function_runs_until_a_signal_and_prints_to_standard_output(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.app.write_text(ORDERS.replace('"""Take an order."""', 'print("shipped", order.order_id, flush=True)'))
     sixfold.run_ok(*app, "publish", "order.placed", "--data", ORDER)
@@ -176,6 +177,7 @@ def test_a_dead_letter_without_a_value_is_read_from_its_source(sixfold: Sixfold,
     assert json.loads(sixfold.run_ok("tail", "accept.retry", "--json"))["data"] == {"id": "o-1"}
 
 
+@pytest.mark.slow
 def test_a_storage_node_runs_only_once(sixfold: Sixfold) -> None:
     with running(sixfold, "run", "volume.storage", "--node", "a1", ready="ready") as first:
         second = sixfold.spawn("run", "volume.storage", "--node=a1")
@@ -262,6 +264,7 @@ def test_reload_finds_modules_in_the_current_directory(sixfold: Sixfold, monkeyp
     assert run.find_watch_roots(["orders:accept", "no_init.orders:accept"]) == [directory, directory / "no_init"]
 
 
+@pytest.mark.slow
 def test_the_functions_end_if_reload_is_killed(sixfold: Sixfold) -> None:
     process = sixfold.start("run", "--reload", str(sixfold.app))
     read_until(process, "ready")
@@ -384,6 +387,7 @@ def test_an_app_that_exits_at_its_import_is_an_error(sixfold: Sixfold) -> None:
     assert "SystemExit" in sixfold.run_failing("run", str(sixfold.app), code=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_detach_leaves_no_process(sixfold: Sixfold, signal_number: signal.Signals) -> None:
     """The output ends only when the child, which shares it, has ended too."""

@@ -139,6 +139,7 @@ def test_check_names_each_run_that_the_code_would_stop_and_writes_nothing(
     assert asyncio.run(read_ends()) == ends
 
 
+@pytest.mark.slow
 def test_status_reports_the_stuck_runs_of_a_workflow_without_workers(sixfold: Sixfold, harness: SyncHarness) -> None:
     harness.stop()
     with running(sixfold, "run", f"{sixfold.app}:accept", ready="partitions assigned"):

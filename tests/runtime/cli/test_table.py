@@ -54,6 +54,7 @@ def publish_sales(sixfold: Sixfold, app: list[str], *shops: str) -> None:
         sixfold.run_ok(*app, "publish", "sale", "--data", json.dumps({"shop": shop, "cents": 150}))
 
 
+@pytest.mark.slow
 def test_rows_and_open_windows_are_read_with_and_without_the_code(sixfold: Sixfold, app: list[str]) -> None:
     sixfold.rewrite(SHOP)
     with running(sixfold, "run", str(sixfold.app), ready="assigned"):

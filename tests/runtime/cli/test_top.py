@@ -17,6 +17,7 @@ from sixfold.cli import functions, output
 from sixfold.gateway.function_status import FunctionStatus
 
 
+@pytest.mark.slow
 def test_functions_that_run_alone_are_shown_without_a_gateway(sixfold: Sixfold, app: list[str]) -> None:
     """The user's own come first in the list of all functions."""
     assert sixfold.json(*app, "functions")[0]["name"] == "accept"

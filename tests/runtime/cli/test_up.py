@@ -89,6 +89,7 @@ def test_the_system_runs_all_processes_once(system: Sixfold) -> None:
     assert "sixfold down" in second.stderr
 
 
+@pytest.mark.slow
 def test_the_doctor_finds_nothing_in_a_healthy_system(system: Sixfold) -> None:
     results = [
         result for result in system.json("doctor") if result["check"] not in {"disk", "sandbox"}
@@ -177,6 +178,7 @@ def test_the_doctor_finds_a_process_that_crashes_at_each_start(system: Sixfold) 
     )
 
 
+@pytest.mark.slow
 def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completely(system: Sixfold) -> None:
     before = read_system_file(system)
     os.kill(before.pid, signal.SIGKILL)

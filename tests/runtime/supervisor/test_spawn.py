@@ -144,6 +144,7 @@ async def test_forked_processes_have_different_random_numbers(sandbox: Sandbox) 
     assert len(set(drawn)) == 3
 
 
+@pytest.mark.slow
 async def test_processes_survive_their_fork_server(sandbox: Sandbox) -> None:
     first = await sandbox.spawn("wait")
     report = await sandbox.read_report()

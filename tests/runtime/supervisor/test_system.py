@@ -164,6 +164,7 @@ async def _kill_gateway(system: supervisor.Supervisor) -> int:
     return _pid(system) or 0
 
 
+@pytest.mark.slow
 async def test_a_full_disk_prevents_neither_restarts_nor_the_stop(tmp_path: Path) -> None:
     with disks.small(tmp_path / "small", size="8m") as disk:
         async with running(disk) as system:
@@ -186,6 +187,7 @@ async def test_a_full_disk_prevents_neither_restarts_nor_the_stop(tmp_path: Path
 TOPICS = (bus.TopicSpec(name="paid", partitions=3),)
 
 
+@pytest.mark.slow
 async def test_only_a_declared_topic_must_have_its_partitions(tmp_path: Path) -> None:
     async with bus.open_bus("embedded:", data_dir=tmp_path) as connection:
         await connection.create_topics([bus.TopicSpec(name="paid", partitions=12)])

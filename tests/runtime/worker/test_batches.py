@@ -215,6 +215,8 @@ class WatchedBus(WrappedBus):
         self.commits.append((list(arguments.get("records") or ()), dict(arguments.get("offsets") or {})))
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_large_results_are_committed_in_parts_with_bounded_memory() -> None:
     handled = 0
 

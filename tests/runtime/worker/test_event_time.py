@@ -63,6 +63,8 @@ async def total(purchase: RegionalPurchase, ctx: Context) -> None:
     await ctx.window(HOURS).add(purchase.region, purchase.at_ms, purchase.cents)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("buffer_bytes_max", [LIMITS.buffer_bytes_max, 10_000], ids=["in memory", "in a file"])
 async def test_a_backfill_through_a_change_of_key_fills_every_window(
     buffer_bytes_max: int, monkeypatch: pytest.MonkeyPatch

@@ -361,6 +361,7 @@ async def test_a_record_that_blocks_its_partition_is_logged() -> None:
 JOBS = [TopicSpec(name="cpu.jobs", partitions=1)]
 
 
+@pytest.mark.slow
 async def test_concurrency_is_the_number_of_cpu_bound_processes() -> None:
     async with Harness(work, topics=JOBS, clock=SystemClock()) as harness:
         await deliver(harness, *(Job(number=number) for number in range(40)), Job(number=99, kind="later"))
@@ -393,6 +394,7 @@ async def test_cpu_bound_functions_support_batches() -> None:
         assert sorted(event.number for event in await harness.emitted(Done)) == [0, 2, 3]
 
 
+@pytest.mark.slow
 async def test_an_undeclared_use_stops_a_cpu_bound_function() -> None:
     @function(on=Job, cpu_bound=True)
     def hidden(job: Job, ctx: Context) -> None: ...

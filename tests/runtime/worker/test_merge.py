@@ -14,6 +14,7 @@ import structlog
 from tests.integration.conftest import working
 from tests.runtime.sample_events import Bill, Order, Payment, batched, create_record, filter_logs
 from tests.support import naming
+from tests.support.examples import seeds
 from tests.support.waiting import deliver, eventually
 
 from sixfold import Context, Event, Publisher, Retry, TemporaryError, function
@@ -52,7 +53,8 @@ async def test_a_backlog_of_the_tutorial_sells_every_ticket(bus: Bus, names: nam
     assert all(sold)
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.integrity
+@pytest.mark.parametrize("seed", seeds(16, quick_count=5))
 def test_the_events_of_a_key_are_handled_in_the_order_of_their_publication(seed: int) -> None:
     """Random bursts in three topics, as a backlog or live, with small limits, slow handlers, and stops."""
     rng = random.Random(seed)

@@ -116,6 +116,7 @@ async def test_a_timeout_says_what_the_run_waits_for_and_an_expired_run_is_unkno
             await handle.describe()
 
 
+@pytest.mark.slow
 async def test_waiters_read_only_at_the_start_and_the_end_of_a_chain_of_histories() -> None:
     async with Harness(tour) as harness:
         trips = [f"t{number:03d}" for number in range(40)]

@@ -43,6 +43,7 @@ def count_records() -> int:
     return sum(type(item) is Record and item.topic == "naps" for items in lists for item in items)
 
 
+@pytest.mark.slow
 async def test_runs_that_sleep_long_leave_no_coroutines_records_or_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(partitioner, "KEYS_CACHED", 10)
     async with Harness(nap) as harness:

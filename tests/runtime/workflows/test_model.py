@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 from tests.models import runner
+from tests.support.examples import seeds
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.integrity
+@pytest.mark.parametrize("seed", seeds(8, quick_count=3))
 def test_a_run_with_faults_gives_the_results_of_plain_asyncio(seed: int) -> None:
     runner.simulate("workflows", seed)

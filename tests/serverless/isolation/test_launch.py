@@ -18,6 +18,8 @@ from sixfold_functions import sandbox
 from sixfold_functions.schema_registry.capability import capability as registry_capability
 from sixfold_functions.serverless.isolation import client_settings, launch
 
+pytestmark = pytest.mark.slow
+
 CONNECT = """
     from sixfold.bus import NewRecord, TopicSpec, open_bus
     bus = await open_bus().__aenter__()
@@ -124,7 +126,6 @@ async def test_the_credential_for_the_gateways_registry_opens_nothing_else(
             assert (await http.post("/identity/operator-session", headers=headers)).status_code == 403
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.usefixtures("java")
 async def test_a_version_logs_in_to_kafka_with_the_systems_current_settings(

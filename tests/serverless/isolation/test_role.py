@@ -38,6 +38,7 @@ async def call_as_role(system: System, **configuration: Any) -> iam.ApiCall:
     return iam.ApiCall(system.process, request, iam.CallRecorder(system.process, "/tests"))
 
 
+@pytest.mark.slow
 async def test_a_role_needs_pass_role_and_must_trust_the_service_for_this_application(system: System) -> None:
     to_lambda = {"StringEquals": {"iam:PassedToService": "lambda.amazonaws.com"}}
     passing = {"Effect": "Allow", "Action": "iam:PassRole", "Resource": f"{principals.ACCOUNT}:role/app-*"}
@@ -62,6 +63,7 @@ async def test_a_role_needs_pass_role_and_must_trust_the_service_for_this_applic
         assert caught.value.code == code, name
 
 
+@pytest.mark.slow
 async def test_a_version_has_the_renewed_credentials_of_its_role(
     system: System, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,6 +87,7 @@ async def test_a_version_has_the_renewed_credentials_of_its_role(
         await eventually(is_renewed, "the credentials are renewed")
 
 
+@pytest.mark.slow
 async def test_without_a_role_a_version_has_no_credentials(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAOFTHEOPERATOR")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "of the operator")
@@ -93,6 +96,7 @@ async def test_without_a_role_a_version_has_no_credentials(system: System, monke
         assert "release the function with a role" in await probe.run(ENCRYPT_FIELD)
 
 
+@pytest.mark.slow
 async def test_a_changed_or_replaced_role_gives_no_credentials(system: System) -> None:
     version = await create_version(system.process, **await create_role(system))
     operator = await principals.operator(system)

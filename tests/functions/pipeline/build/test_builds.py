@@ -29,6 +29,7 @@ JUNIT = """<testsuites><testsuite><testcase classname="a" name="good"/><testcase
 <testcase classname="a" name="bad"><failure message="1 != 2">line 3</failure></testcase></testsuite></testsuites>"""
 
 
+@pytest.mark.slow
 @pytest.mark.needs("bwrap")
 async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> None:
     cases: list[tuple[tuple[str, ...], str, str]] = [
@@ -52,6 +53,7 @@ async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> 
     assert "Syntax error" in report.log_tail or "unexpected EOF" in report.log_tail
 
 
+@pytest.mark.slow
 async def test_secrets_of_the_system_are_not_in_a_builds_environment(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,6 +69,7 @@ async def test_secrets_of_the_system_are_not_in_a_builds_environment(
     assert report.summary.startswith("expected output variables of at most 8192 bytes each")
 
 
+@pytest.mark.slow
 async def test_artifacts_keep_modes_and_links_whatever_the_umask_of_the_system(machine: Machine) -> None:
     await machine.push({"committed": "1"})
     commands = "mkdir dist; cp -p committed dist; cd dist; touch built key; chmod 600 key; ln -s /bin/sh link"
@@ -79,6 +82,7 @@ async def test_artifacts_keep_modes_and_links_whatever_the_umask_of_the_system(m
     assert stdout.splitlines() == ["built 644", "committed 644", "key 600", "/bin/sh"]
 
 
+@pytest.mark.slow
 async def test_artifacts_have_the_address_of_their_content_and_reach_later_builds(machine: Machine) -> None:
     reports = [(await machine.build("mkdir dist; echo 1 >dist/a; chmod +x dist/a", outputs=("app",)))[0] for _ in "12"]
     app = reports[0].artifacts["app"]
@@ -107,6 +111,7 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     assert report.summary.startswith("artifact app: the build has no directory 'dist'")
 
 
+@pytest.mark.slow
 async def test_odd_names_and_patterns_fail_a_build_once_with_a_short_reason(machine: Machine) -> None:
     cases = [
         ("mkfifo \"$(printf '\\377')\"", ["*"], "cannot pack ?: it is not a file"),
@@ -117,6 +122,7 @@ async def test_odd_names_and_patterns_fail_a_build_once_with_a_short_reason(mach
         assert (report.starts, message in report.summary, len(report.summary) <= 2000) == (1, True, True)
 
 
+@pytest.mark.slow
 async def test_junit_reports_are_shown_also_if_the_build_fails(machine: Machine) -> None:
     await machine.push({"out/a.xml": JUNIT, "out/b.xml": "<!DOCTYPE a><testsuite/>", "out/c.xml": "<html/>"})
     report, _ = await machine.build("ln -s /etc/passwd out/d.xml; exit 1", reports=["out/*.xml"])
@@ -136,6 +142,7 @@ async def test_junit_reports_are_shown_also_if_the_build_fails(machine: Machine)
     assert (report.status, logs.read_tests(machine.harness.process, report.run)) == ("Succeeded", None)
 
 
+@pytest.mark.slow
 async def test_a_cache_reaches_other_refs_only_from_the_default_branch(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +167,7 @@ async def test_a_cache_reaches_other_refs_only_from_the_default_branch(
     assert (await read_cache("k", commit=on_main), await read_cache("l", ref="refs/heads/dev")) == ("dhk", "dhkl")
 
 
+@pytest.mark.slow
 async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
     repositories, git = GitRepositories(machine.harness.data_dir), machine.git
     library = await git.create_working_copy("lib", str(await repositories.create("lib")))
@@ -182,6 +190,7 @@ async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
     assert (await machine.build(command, submodules=True))[1] == "# lib\n1"
 
 
+@pytest.mark.slow
 async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
     async def content() -> AsyncIterator[bytes]:
         yield b"large"
@@ -194,6 +203,7 @@ async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
     assert (await machine.build("cat a.bin"))[1] == "large"
 
 
+@pytest.mark.slow
 @pytest.mark.needs("bwrap")
 async def test_a_hanging_command_is_terminated_with_all_its_children(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
@@ -232,6 +242,7 @@ def build_end_event(work: Work, status: str) -> PipelineProgressed:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.needs("bwrap")
 async def test_a_build_that_is_stopped_leaves_nothing_behind(machine: Machine) -> None:
     work = await machine.start(machine.create_work(WAIT))
@@ -246,6 +257,8 @@ async def test_a_build_that_is_stopped_leaves_nothing_behind(machine: Machine) -
     assert (await machine.reports(late), await machine.log(late.run)) == ([], "")
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_repeated_request_gets_the_stored_result(machine: Machine) -> None:
     work = await machine.start(machine.create_work("echo ran; mkdir dist; date +%N >dist/a", outputs=("app",)))
     first = await machine.wait_for_result(work)
@@ -255,6 +268,7 @@ async def test_a_repeated_request_gets_the_stored_result(machine: Machine) -> No
     assert (first.starts, (await machine.log(work.run)).count("\nran\n")) == (1, 1)
 
 
+@pytest.mark.slow
 async def test_a_stuck_builder_fails_its_build(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "BUILD_OVERHEAD_S", -0.9)
     work = machine.create_work("true", timeout_s=1)

@@ -49,6 +49,7 @@ def as_each_user(check: Check) -> Callable[[str], None]:
     return test
 
 
+@pytest.mark.slow
 @as_each_user
 async def test_a_build_sees_its_own_files_and_no_others(machine: Machine) -> None:
     """No secret, no other repository, no process from outside; and it writes to its own directories only."""
@@ -63,6 +64,7 @@ async def test_a_build_sees_its_own_files_and_no_others(machine: Machine) -> Non
     assert [line.split("'")[1] for line in stdout.splitlines()] == closed
 
 
+@pytest.mark.slow
 @as_each_user
 async def test_nothing_outlives_its_build_wherever_it_went(machine: Machine) -> None:
     name = f"{machine.harness.data_dir}/daemon"
@@ -87,11 +89,13 @@ async def check_limits(machine: Machine, **settings: Any) -> None:
         assert processes.find_marked(report.run) == []
 
 
+@pytest.mark.slow
 @as_each_user
 async def test_a_build_is_stopped_at_its_limits_and_its_report_names_the_limit(machine: Machine) -> None:
     await check_limits(machine)
 
 
+@pytest.mark.slow
 @as_each_user
 async def test_a_build_has_its_roles_credentials_and_the_gateway_but_no_network(machine: Machine) -> None:
     await machine.allow()
@@ -107,6 +111,7 @@ async def test_a_build_has_its_roles_credentials_and_the_gateway_but_no_network(
         assert report.status == "Succeeded"
 
 
+@pytest.mark.slow
 async def test_a_build_that_fails_without_network_says_so(machine: Machine) -> None:
     advice = "this build had no network; if it needs one, set `network: true`"
     report, _ = await machine.build("python3 -c 'import socket; socket.create_connection((\"192.0.2.1\", 80))'")
@@ -134,17 +139,20 @@ def test_only_a_network_error_counts_as_one() -> None:
     assert list(filter(builder._NETWORK_ERROR.search, [*messages, *others, "FileNotFoundError"])) == messages
 
 
+@pytest.mark.slow
 async def test_a_build_that_calls_sudo_gets_the_advice_to_use_an_image(machine: Machine) -> None:
     report, _ = await machine.build("sudo -n true")
     assert "a build cannot change the system with sudo; set `image`" in report.summary
 
 
+@pytest.mark.slow
 async def test_an_artifact_can_come_from_the_tmp_of_the_sandbox(machine: Machine) -> None:
     text = "version: 0.2\nphases: {build: {commands: [touch /tmp/a]}}\nartifacts: {base-directory: /tmp, files: a}"
     report, _ = await machine.build(configuration={"BuildspecOverride": text}, outputs=("app",))
     assert await machine.list_members(report.artifacts["app"]) == ["a"]
 
 
+@pytest.mark.slow
 async def test_aws_sdks_find_the_credentials_and_no_other_process_sees_them(machine: Machine) -> None:
     await machine.allow("sixfold:BuildNetwork")
     identity_command = sys.executable + ' -c \'import boto3; print(boto3.client("sts").get_caller_identity()["Arn"])\''
@@ -167,6 +175,7 @@ async def test_aws_sdks_find_the_credentials_and_no_other_process_sees_them(mach
     ]
 
 
+@pytest.mark.slow
 async def test_credentials_are_renewed_while_the_build_runs(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(credential_files, "CHECK_S", 0.1)
     monkeypatch.setattr(credential_files, "RENEWAL_SHARE", 0)
@@ -177,6 +186,7 @@ async def test_credentials_are_renewed_while_the_build_runs(machine: Machine, mo
     assert (report.status, stdout.count("***")) == ("Succeeded", 2)
 
 
+@pytest.mark.slow
 async def test_a_builder_apart_from_the_gateway_builds_without_credentials_and_says_so(machine: Machine) -> None:
     """As in compose.yaml. It must not create a root key of its own."""
     assert (await machine.build("true", role_arn=ROLE))[0].error_code == "PermissionError"
@@ -186,6 +196,7 @@ async def test_a_builder_apart_from_the_gateway_builds_without_credentials_and_s
     assert "== this build has no credentials" in await machine.log(report.run)
 
 
+@pytest.mark.slow
 async def test_a_build_does_not_reach_the_gateway_as_a_client_on_its_machine(machine: Machine) -> None:
     await machine.allow()
     async with await asyncio.start_server(lambda _, writer: respond_with_address(writer), "127.0.0.1", 0) as server:
@@ -202,6 +213,7 @@ def respond_with_address(writer: asyncio.StreamWriter) -> None:
     writer.close()
 
 
+@pytest.mark.slow
 async def test_a_container_starts_only_after_the_checkout(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     def plan(_: Path, __: str, directory: Path, *___: object) -> None:
         raise isolation.IsolationError(f"checked out: {(directory / 'work' / 'README.md').exists()}")
@@ -210,12 +222,14 @@ async def test_a_container_starts_only_after_the_checkout(machine: Machine, monk
     assert (await machine.build("true", image="tools"))[0].summary == "checked out: True"
 
 
+@pytest.mark.slow
 @as_each_user
 async def test_a_closed_directory_counts_for_the_size_of_a_cache(machine: Machine) -> None:
     report, _ = await machine.build("mkdir -p a/b; head -c 2M /dev/urandom >a/b/c; chmod 0 a/b", cache=["a"])
     assert "== stored 2.0 MiB in the cache" in await machine.log(report.run)
 
 
+@pytest.mark.slow
 async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> None:
     outside = machine.harness.data_dir / "outside"
     outside.mkdir()
@@ -230,6 +244,7 @@ async def test_no_link_leads_an_artifact_or_a_cache_out(machine: Machine) -> Non
     assert [path.name for path in outside.iterdir()] == ["secret"]
 
 
+@pytest.mark.slow
 async def test_a_program_that_the_sandbox_lacks_can_be_named(
     machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +254,7 @@ async def test_a_program_that_the_sandbox_lacks_can_be_named(
     assert (await machine.build(str(tool)))[1] == "it runs"
 
 
+@pytest.mark.slow
 async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also one that was installed from a clone, as here, into an environment that is not activated."""
     monkeypatch.setenv("PATH", f"{os.defpath}{os.pathsep}{os.path.dirname(shutil.which('bwrap') or '')}")
@@ -246,6 +262,7 @@ async def test_a_build_finds_the_sixfold_that_runs_it(machine: Machine, monkeypa
     assert report.status == "Succeeded", report.log_tail
 
 
+@pytest.mark.slow
 async def test_each_build_of_root_has_its_user(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     if os.geteuid() != 0:
         missing("only root can give builds users of their own")
@@ -264,6 +281,7 @@ async def test_each_build_of_root_has_its_user(machine: Machine, monkeypatch: py
     await leftovers.wait_until_none_left(build_user.DIRECTORIES / stdout.split()[0] / "home" / "left", 30)
 
 
+@pytest.mark.slow
 async def test_without_a_sandbox_only_operators_pushes_are_built(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -126,6 +126,8 @@ def test_two_writers_of_the_same_records_do_no_harm() -> None:
     assert read_records(second) == read_records(first)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 def test_merging_keeps_every_record_and_every_time() -> None:
     backup, unmerged = build_archive(), build_archive()
     for minute in range(0, 4_200, 60):

@@ -77,6 +77,8 @@ async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_
     assert comparison == (["a1", "a2", "b1", "b2"], [])
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("is_missing", [True, False], ids=["missing", "damaged"])
 async def test_the_records_of_a_bad_object_are_read_from_the_nodes_again(
     volume: InProcessVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch, is_missing: bool
@@ -98,6 +100,8 @@ async def test_the_records_of_a_bad_object_are_read_from_the_nodes_again(
     assert read_records(backup()) == [b"1", b"2"]
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("stopped_nodes", [(), placement.NODES], ids=["with nodes", "without nodes"])
 async def test_a_stopping_service_stores_the_last_records_of_a_stopped_writer(
     volume: InProcessVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch, stopped_nodes: tuple[str, ...]
@@ -112,6 +116,7 @@ async def test_a_stopping_service_stores_the_last_records_of_a_stopped_writer(
     assert backup().chain.last_lsn == (0 if stopped_nodes else 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 async def test_a_backup_of_another_volume_with_the_same_name_is_left_alone(
     volume: InProcessVolume, backup: Backup, tmp_path: Path, count: int
@@ -228,6 +233,8 @@ def expected_records(last_lsn: int) -> list[bytes]:
     return [f"record {lsn}".encode() for lsn in range(1, last_lsn + 1)]
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("build", [True, False], ids=["all at once", "each at its start"])
 @pytest.mark.parametrize("shared", [False, True], ids=["restored", "cloned"])
 async def test_a_new_volume_has_the_restored_records(
@@ -247,6 +254,7 @@ async def test_a_new_volume_has_the_restored_records(
         assert await again.read(node) == [*expected_records(20), b"new", b"new"]
 
 
+@pytest.mark.slow
 async def test_a_log_is_created_atomically(
     past: Archive, again: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +282,8 @@ async def test_a_log_is_created_atomically(
     assert await again.read() == expected_records(60)
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_nodes_without_the_restored_records_never_form_an_empty_volume(
     past: Archive, again: InProcessVolume, tmp_path: Path
 ) -> None:
@@ -291,6 +301,8 @@ async def test_nodes_without_the_restored_records_never_form_an_empty_volume(
     assert await again.read("a1") == await again.read("c1") == [*expected_records(60), b"new"]
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 @pytest.mark.parametrize("fault", ["lost", "damaged"])
 async def test_a_node_that_is_restored_again_after_appends_joins(
     past: Archive, again: InProcessVolume, fault: str
@@ -309,6 +321,7 @@ async def test_a_node_that_is_restored_again_after_appends_joins(
         await eventually(lambda: again.is_caught_up(61), "it counts again")
 
 
+@pytest.mark.slow
 async def test_a_node_restored_to_another_time_is_rejected(past: Archive, again: InProcessVolume) -> None:
     await restore(again, past)
     shutil.rmtree(again.directory("a1"))
@@ -319,6 +332,8 @@ async def test_a_node_restored_to_another_time_is_rejected(past: Archive, again:
         await again.run_to_end("a1")
 
 
+@pytest.mark.slow
+@pytest.mark.integrity
 async def test_a_node_that_ran_before_its_volume_was_restored_restarts(past: Archive, again: InProcessVolume) -> None:
     early = asyncio.create_task(again.run_to_end("a1"))
     await eventually(lambda: any(again.directory("a1").glob("*.seg")), "a1 runs")
@@ -329,6 +344,7 @@ async def test_a_node_that_ran_before_its_volume_was_restored_restarts(past: Arc
     assert await again.read("a1") == expected_records(60)
 
 
+@pytest.mark.slow
 async def test_a_name_that_a_volume_has_had_is_rejected(past: Archive, again: InProcessVolume) -> None:
     await again.start(*placement.NODES)
     await again.append_each([b"mine"])
@@ -339,12 +355,14 @@ async def test_a_name_that_a_volume_has_had_is_rejected(past: Archive, again: In
     assert (await again.read(), archive.list_clones(past)) == ([b"mine"], [])
 
 
+@pytest.mark.slow
 async def test_a_name_of_which_only_a_backup_is_left_is_rejected(past: Archive, again: InProcessVolume) -> None:
     open_archive(past.root_store, volume="again").add(batches(1))
     with pytest.raises(building.RestoreError, match="volume again already has records"):
         await restore(again, past)
 
 
+@pytest.mark.slow
 async def test_a_time_outside_the_backup_is_rejected(past: Archive, again: InProcessVolume) -> None:
     for at_ms, reason in (
         (START_MS + DAY_MS, r"later than the latest restorable time, 2025-11-24T16:00:28\.999Z"),
@@ -357,6 +375,7 @@ async def test_a_time_outside_the_backup_is_rejected(past: Archive, again: InPro
     assert not again.directory("a1").exists()
 
 
+@pytest.mark.slow
 async def test_a_clone_is_unchanged_while_its_source_continues(
     past: Archive, again: InProcessVolume, tmp_path: Path
 ) -> None:
@@ -375,6 +394,7 @@ async def test_a_clone_is_unchanged_while_its_source_continues(
         assert await again.read(first_lsn=61) == [b"mine", b"more"]
 
 
+@pytest.mark.slow
 def test_a_clone_with_many_segments_starts_from_its_newest_checkpoint(past: Archive, tmp_path: Path) -> None:
     origin = building.find_origin(past, None, volume="again", shared=True)
     directory = tmp_path / "a1"
