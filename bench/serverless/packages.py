@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from tests.runtime.cli.commands import Sixfold
-from tests.serverless.systems import Project, format_app, run_system
+from tests.serverless.systems import Project, format_app, run_serverless
 from tests.support.projects import LOCAL_INDEX, build_wheel, write_files
 
 from bench.broker import Broker, create_directory
@@ -33,7 +33,7 @@ def run_side_by_side(sixfold: Sixfold, directory: Path) -> dict[str, str]:
 
 
 def _run_in_new_system() -> dict[str, str]:
-    with create_directory() as directory, run_system(directory) as sixfold:
+    with create_directory() as directory, run_serverless(directory) as sixfold:
         return run_side_by_side(sixfold, directory)
 
 

@@ -9,19 +9,15 @@ from typing import Any
 import pytest
 from tests.clients.cases import Account, cases, run
 from tests.runtime.cli.commands import Sixfold
+from tests.support.tree import run_detached
 
 
 @pytest.fixture(scope="module")
 def account(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Account]:
     """One system for all cases."""
-    sixfold = Sixfold(tmp_path_factory.mktemp("aws"))
-    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "kms,iam")
-    assert started.returncode == 0, started.stderr
-    try:
+    with run_detached(Sixfold(tmp_path_factory.mktemp("aws")), "--only", "kms,iam") as sixfold:
         url = json.loads((sixfold.data_dir / "system.json").read_text())["gateway_url"]
         yield Account(url, (sixfold.data_dir / "credentials" / "bootstrap.token").read_text().strip())
-    finally:
-        sixfold.spawn("down")
 
 
 @pytest.mark.parametrize("case", [*cases("kms"), *cases("kms-rules"), *cases("iam"), *cases("iam-rules")])

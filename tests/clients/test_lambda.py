@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]  # t
 
 @pytest.fixture
 def system(tmp_path: Path) -> Iterator[Sixfold]:
-    with systems.run_system(tmp_path) as sixfold:
+    with systems.run_serverless(tmp_path) as sixfold:
         sixfold.create_topics(TopicSpec(name="orders", partitions=1))
         yield sixfold
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from botocore.exceptions import ClientError
 from tests.delivery.model import BUILT_BRANCHES, SOURCE_BRANCHES, TAGS_MAX, Execution, Model, RejectionError
-from tests.delivery.system import System, running_system
+from tests.delivery.system import System, run_delivery
 from tests.functions.git.git_client import GitFailedError
 from tests.support.waiting import eventually
 
@@ -119,7 +119,7 @@ async def run(steps: Iterable[Step], directory: Path) -> None:
     """Runs the steps on a new system in `directory`. An error has the history up to its step as a note."""
     model, lines = Model(), ["The history:"]
     try:
-        async with running_system(directory) as system:
+        async with run_delivery(directory) as system:
             for number, step in enumerate(steps, 1):
                 rejection = apply(model, step)
                 lines.append(f"{number:4} {step}" + (f"  # rejected: {rejection}" if rejection else ""))

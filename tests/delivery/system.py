@@ -327,7 +327,7 @@ def _shorten(ref: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def running_system(directory: Path) -> AsyncIterator[System]:
+async def run_delivery(directory: Path) -> AsyncIterator[System]:
     """A new system in the empty `directory`. None of its processes is left afterwards."""
     system = System(directory)
     tools = [*filter(None, [os.environ.get(sandbox.TOOLS_VARIABLE)]), str(system.gates)]

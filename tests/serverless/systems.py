@@ -10,6 +10,7 @@ from typing import Any
 
 from tests.runtime.cli.commands import Sixfold
 from tests.support import leftovers
+from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
 APP = """
@@ -83,19 +84,9 @@ class Project:
         return results
 
 
-def start(sixfold: Sixfold, capabilities: str = "serverless", bus_url: str = "embedded:") -> None:
-    started = sixfold.spawn("--bus", bus_url, "up", "--detach", "--port", "0", "--only", capabilities, timeout_s=200)
-    assert started.returncode == 0, started.stderr
-
-
 @contextlib.contextmanager
-def run_system(directory: Path, capabilities: str = "serverless", bus_url: str = "embedded:") -> Iterator[Sixfold]:
+def run_serverless(directory: Path, capabilities: str = "serverless", bus_url: str = "embedded:") -> Iterator[Sixfold]:
     """Runs `sixfold up --only capabilities`. No process may be left after `sixfold down`."""
-    sixfold = Sixfold(directory / "data")
-    start(sixfold, capabilities, bus_url)
-    try:
+    with run_detached(Sixfold(directory / "data"), "--bus", bus_url, "--only", capabilities) as sixfold:
         yield sixfold
-    finally:
-        sixfold.kill()
-        sixfold.spawn("down", timeout_s=200)
     eventually_sync(lambda: not leftovers.find_processes(sixfold.data_dir), "all processes have ended")

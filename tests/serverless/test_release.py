@@ -43,7 +43,7 @@ stages:
 @pytest.fixture(scope="module")
 def sixfold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sixfold]:
     """One system for all tests. Each has its own applications."""
-    with systems.run_system(tmp_path_factory.mktemp("release"), "serverless,pipeline") as system:
+    with systems.run_serverless(tmp_path_factory.mktemp("release"), "serverless,pipeline") as system:
         yield system
 
 

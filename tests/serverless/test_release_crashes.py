@@ -13,6 +13,7 @@ from tests.runtime.cli.commands import Sixfold
 from tests.serverless import systems
 from tests.serverless.systems import Project
 from tests.support import brokers, leftovers
+from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
 KEYS = [f"key-{number}" for number in range(12)]
@@ -38,7 +39,7 @@ def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
         return not pids
 
     eventually_sync(kill_all, "all processes are dead")
-    systems.start(sixfold, bus_url=bus_url)
+    start_detached(sixfold, "--bus", bus_url, "--only", "serverless")
 
 
 @pytest.mark.slow
@@ -46,7 +47,7 @@ def crash_and_restart(sixfold: Sixfold, bus_url: str) -> None:
 @pytest.mark.timeout(1200)
 @pytest.mark.integrity
 def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(tmp_path: Path, bus_url: str) -> None:
-    with systems.run_system(tmp_path, bus_url=bus_url) as sixfold:
+    with systems.run_serverless(tmp_path, bus_url=bus_url) as sixfold:
         shop = Project(sixfold, tmp_path / "shop")
         shop.write("one")
         shop.release()

@@ -1,4 +1,7 @@
-"""Starts `sixfold up` and kills all its processes at once."""
+"""Runs a system as real processes, with `sixfold up`.
+
+`run_detached` is for plain tests. `ProcessTree` is for async tests, and can kill all processes at once.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,10 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
+from tests.runtime.cli.commands import Sixfold
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -17,6 +22,24 @@ from sixfold.files import system_file
 from sixfold.supervisor import control
 
 START_S = 90.0
+COMMAND_TIMEOUT_S = 200.0
+
+
+def start_detached(sixfold: Sixfold, *options: str) -> None:
+    """Runs `sixfold up --detach` with `options`, which returns when all processes are ready."""
+    started = sixfold.spawn("up", "--detach", "--port", "0", *options, timeout_s=COMMAND_TIMEOUT_S)
+    assert started.returncode == 0, started.stderr
+
+
+@contextlib.contextmanager
+def run_detached(sixfold: Sixfold, *options: str) -> Iterator[Sixfold]:
+    """Runs a system during the block. Other commands that `sixfold` has started end with it."""
+    try:
+        start_detached(sixfold, *options)
+        yield sixfold
+    finally:
+        sixfold.kill()
+        sixfold.spawn("down", timeout_s=COMMAND_TIMEOUT_S)
 
 
 class ProcessTree:

@@ -19,6 +19,7 @@ from typing import Any
 import pymysql
 from tests.runtime.cli import commands
 from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold import bus, platform
@@ -27,6 +28,8 @@ from sixfold.process import Process
 from sixfold_functions.mysql import accounts, engine, keys, topics
 from sixfold_functions.mysql.cli import creation
 
+UP_OPTIONS = ["--only=mysql", *(f"--without=volume.{name}" for name in ("storage", "writer", "backup"))]
+"""Options of `sixfold up` for a system with what databases need."""
 WAITING = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync ACK%'"
 
 
@@ -130,23 +133,11 @@ def up(sixfold: commands.Sixfold, name: str, *args: str) -> Database:
     return Database(sixfold, sixfold.json("mysql", "up", name, *small, *args))
 
 
-def start(sixfold: commands.Sixfold, *args: str) -> None:
-    """Starts a system with what databases need. `args` are further options of `sixfold up`."""
-    without = [arg for name in ("storage", "writer", "backup") for arg in ("--without", f"volume.{name}")]
-    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "mysql", *without, *args)
-    assert started.returncode == 0, started.stderr
-
-
 @contextlib.contextmanager
 def system(directory: Path, *args: str) -> Iterator[commands.Sixfold]:
-    """Such a system, while the block runs."""
-    sixfold = commands.Sixfold(directory / "data")
-    try:
-        start(sixfold, *args)
+    """Runs a system with what databases need. `args` are further options of `sixfold up`."""
+    with run_detached(commands.Sixfold(directory / "data"), *UP_OPTIONS, *args) as sixfold:
         yield sixfold
-    finally:
-        sixfold.spawn("down")
-        sixfold.kill()
 
 
 def shell(sixfold: commands.Sixfold, script: str, directory: Path | None = None) -> str:

@@ -16,6 +16,7 @@ from tests.functions.mysql import databases
 from tests.functions.mysql.databases import Database
 from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
+from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold import clock
@@ -228,7 +229,7 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
     shutil.rmtree(lost.data_dir)
     lost.run_ok("restore", store, "--passphrase-file", str(passphrase))
     try:
-        databases.start(lost, "--only", "mysql,backup")
+        start_detached(lost, *databases.UP_OPTIONS, "--only", "mysql,backup")
         shop = Database(lost, lost.json("mysql", "up", "shop"))
         assert shop.run(ROWS) == expected
         assert len(insert_order(shop)) == len(expected) + 1

@@ -21,6 +21,7 @@ from tests.functions.mysql.databases import WAITING, Database
 from tests.runtime.cli.commands import Sixfold
 from tests.support import brokers
 from tests.support.pages import ROOT, Page
+from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold.bus import open_bus
@@ -323,4 +324,4 @@ def test_a_database_returns_with_the_system_after_the_death_of_all_its_processes
             for process in status["processes"]:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(process["pid"], signal.SIGKILL)
-            databases.start(sixfold, "--bus", url)
+            start_detached(sixfold, *databases.UP_OPTIONS, "--bus", url)

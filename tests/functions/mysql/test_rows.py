@@ -28,6 +28,7 @@ from tests.functions.mysql.databases import Database
 from tests.runtime.cli import commands
 from tests.runtime.cli.commands import Sixfold
 from tests.support.pages import ROOT, Page
+from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold import bus
@@ -129,12 +130,8 @@ def sixfold(mariadb: debian.Programs, tmp_path_factory: pytest.TempPathFactory) 
             return {**super().environment, "SIXFOLD_REGISTRY_URL": "embedded:"}
 
     running = WithRegistry(tmp_path_factory.mktemp("rows") / "data")
-    try:
-        databases.start(running)  # with `--only mysql`, which must add the registry
+    with run_detached(running, *databases.UP_OPTIONS):  # with `--only mysql`, which must add the registry
         yield running
-    finally:
-        running.spawn("down")
-        running.kill()
 
 
 def get_registry_login(sixfold: Sixfold) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from tests.clients.cases import Account
 from tests.functions.deploy.cloud import policy
 from tests.functions.git.git_client import Git
 from tests.runtime.cli.commands import Sixfold
+from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
 from sixfold import credentials
@@ -39,13 +40,8 @@ stages:
 @pytest.fixture(scope="module")
 def sixfold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sixfold]:
     """One system for all tests. Each has its own repository."""
-    system = Sixfold(tmp_path_factory.mktemp("pipeline") / "data")
-    started = system.spawn("up", "--detach", "--port", "0", "--only", "git,pipeline", timeout_s=200)
-    assert started.returncode == 0, started.stderr
-    try:
+    with run_detached(Sixfold(tmp_path_factory.mktemp("pipeline") / "data"), "--only", "git,pipeline") as system:
         yield system
-    finally:
-        system.spawn("down")
 
 
 def push(sixfold: Sixfold, home: Path, name: str, text: str, *options: str) -> str:

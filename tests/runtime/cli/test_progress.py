@@ -6,6 +6,7 @@ import io
 
 import pytest
 from tests.runtime.cli import commands
+from tests.support.tree import run_detached
 
 from sixfold.cli import progress
 from sixfold.testing import ManualClock
@@ -53,16 +54,13 @@ def test_output_replaces_spinner(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_request_fails_when_its_process_is_stopped(sixfold: commands.Sixfold) -> None:
-    started = sixfold.spawn("up", "--detach", "--port", "0", "--only", "deploy")
-    assert started.returncode == 0, started.stderr
     revision = sixfold.data_dir.parent / "revision"
     revision.mkdir()
     (revision / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     create = ("deploy", "create", "--application", "shop", "--group", "web", "--directory", str(revision))
-    try:
+    with run_detached(sixfold, "--only", "deploy"):
         sixfold.run_ok("deploy", "register", "web-1", "--fleet", "web")
         sixfold.run_ok("stop", "functions")
         assert "the process functions is stopped" in sixfold.run_failing(*create, code=1)
-    finally:
         sixfold.run_ok("down")
     assert "no system runs" in sixfold.run_failing(*create, code=1)

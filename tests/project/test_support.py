@@ -1,4 +1,4 @@
-"""All tests wait in one way, and their deadlines follow `SIXFOLD_TEST_TIMEOUT_FACTOR`."""
+"""Tests start a system and wait in one way, and their deadlines follow `SIXFOLD_TEST_TIMEOUT_FACTOR`."""
 
 from __future__ import annotations
 
@@ -67,6 +67,15 @@ def is_polling_loop(node: ast.AST) -> bool:
         return False
     call = work[0].value.value if isinstance(work[0].value, ast.Await) else work[0].value
     return get_called_name(call) == "sleep" and not ast.unparse(call).endswith("sleep(0)")
+
+
+def imports_uvicorn(node: ast.AST) -> bool:
+    return isinstance(node, ast.Import | ast.ImportFrom) and ast.unparse(node).split()[1].startswith("uvicorn")
+
+
+def test_only_the_shared_fixture_starts_a_server() -> None:
+    places = find_lines("uvicorn", imports_uvicorn, exempt=("support/servers.py",))
+    assert not places, "use `run_system` of tests/support/system.py, or `serve_app` of tests/support/servers.py"
 
 
 def test_no_guard_against_a_hang_ignores_the_factor() -> None:
