@@ -6,13 +6,11 @@ import collections
 import fcntl
 import functools
 import gc
-import importlib.util
 import logging
 import os
 import pwd
 import shutil
 import signal
-import sys
 import textwrap
 from collections.abc import AsyncIterator, Generator, Iterator
 from pathlib import Path
@@ -45,10 +43,6 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # in a pod, the embedded log wo
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As in a shell's background job; what tests start would inherit it, and could not be interrupted.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-if importlib.util.find_spec("sniffio") is None:
-    # httpcore tries to import it several times for each request. None makes that fail without a search of `sys.path`.
-    sys.modules["sniffio"] = None  # type: ignore[assignment]
 
 # By default, a logged exception shows the local variables of each frame, which takes up to seconds.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
