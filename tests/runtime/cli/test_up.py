@@ -97,6 +97,7 @@ def test_the_doctor_finds_nothing_in_a_healthy_system(system: Sixfold) -> None:
     assert {result["status"] for result in results} == {"ok"}, results
 
 
+@pytest.mark.slow
 def test_other_users_of_the_machine_reach_no_file_and_no_socket(system: Sixfold) -> None:
     """Where the data directory was there before and is open, too; they may know where the gateway is and what runs."""
     system.run_ok("git", "create", "web")
@@ -137,6 +138,7 @@ def test_the_gateway_knows_the_topics_schemas_and_state_of_a_users_function(syst
     assert {"gateway", "accept"} <= set(system.run_ok("status").split())
 
 
+@pytest.mark.slow
 def test_a_prefix_stops_and_starts_several_processes(system: Sixfold) -> None:
     """Health and the doctor report missing ones."""
     assert system.json("stop", "volume.storage.a") == dict.fromkeys(ZONE_A, "stopped")
@@ -147,6 +149,7 @@ def test_a_prefix_stops_and_starts_several_processes(system: Sixfold) -> None:
     assert "volume.storage.a1" in system.run_failing("stop", "volume.storage.x", code=2)
 
 
+@pytest.mark.slow
 def test_a_killed_process_is_restarted(system: Sixfold) -> None:
     """The gateway keeps its port."""
     before, url = get_processes(system), read_system_file(system).gateway_url
@@ -167,6 +170,7 @@ def test_a_killed_process_is_restarted(system: Sixfold) -> None:
     assert "killed by SIGKILL" in log
 
 
+@pytest.mark.slow
 def test_the_doctor_finds_a_process_that_crashes_at_each_start(system: Sixfold) -> None:
     system.run_ok("stop", "volume.storage.a1")
     node_dir = system.data_dir / "volume" / "default" / "a1"
