@@ -9,6 +9,7 @@ from typing import cast
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus
 from sixfold.clock_guard import ClockGuard
+from sixfold.testing import simulation
 
 SESSION_S = 6.0
 """The minimum that a broker allows by default."""
@@ -49,6 +50,8 @@ def open_bus(place: BusLocation, clock: clocks.Clock | None = None) -> Bus:
     quick = embedded_settings.Settings(
         housekeeping_s=0.1, catch_up_s=0, tombstone_ms=500, dirty_age_max_ms=200, synchronous="OFF"
     )
+    if simulation.get_loop() is not None:
+        quick = dataclasses.replace(quick, has_server_thread=False)
     place.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     ClockGuard(place.data_dir, clock).confirm()  # so that records with old timestamps expire
     return embedded.EmbeddedBus(place.data_dir / "bus", clock=clock, settings=quick)

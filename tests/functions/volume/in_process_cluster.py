@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import functools
 import os
 import shutil
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Position, Record, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
+from sixfold.testing import simulation
 from sixfold_functions.volume.cli import status as drawing
 from sixfold_functions.volume.client import VolumeClient, VolumeWriter, WriterSettings
 from sixfold_functions.volume.disk import OsFile, get_node_directory
@@ -34,6 +36,14 @@ from sixfold_functions.volume.storage.node import StorageNode
 from sixfold_functions.volume.writer import retention
 
 LONG_TIMEOUTS = WriterSettings(append_timeout_s=60.0, takeover_timeout_s=60.0)
+
+
+def _create_clock(ahead_s: float = 0.0) -> clocks.Clock:
+    return (
+        _SkewedClock(ahead_s)
+        if simulation.get_loop() is None
+        else simulation.VirtualClock(simulation.START_S + ahead_s)
+    )
 
 
 class _SkewedClock(clocks.SystemClock):
@@ -52,6 +62,7 @@ class InProcessVolume:
         self.name = name
         self.data_dir = data_dir
         self.registry = load_catalog().registry
+        self.clock = _create_clock()
         self.options: dict[str, str] = {}
         """Further options of the nodes."""
         self.writer_options: dict[str, str] = {}
@@ -60,7 +71,14 @@ class InProcessVolume:
     def process(self, name: str, options: Mapping[str, str] | None = None) -> Process:
         """The context of a service or a command of this volume."""
         all_options = {"volume": self.name, **(options or {})}
-        return Process(name=name, data_dir=self.data_dir, registry=self.registry, bus=self.bus, options=all_options)
+        return Process(
+            name=name,
+            data_dir=self.data_dir,
+            registry=self.registry,
+            clock=self.clock,
+            bus=self.bus,
+            options=all_options,
+        )
 
     async def start(self, *names: str) -> None:
         """Start services; returns once each is ready. Raises what made one end instead."""
@@ -106,11 +124,13 @@ class InProcessVolume:
         shutil.rmtree(self.directory(node))
 
     def writer(self, name: str = "test", settings: WriterSettings | None = None) -> VolumeWriter:
-        return VolumeWriter(self.bus, registry=self.registry, name=name, volume=self.name, settings=settings)
+        return VolumeWriter(
+            self.bus, registry=self.registry, name=name, volume=self.name, clock=self.clock, settings=settings
+        )
 
     def client(self, ahead_s: float = 0.0) -> VolumeClient:
         """One on a machine whose clock is so far ahead."""
-        return VolumeClient(self.bus, registry=self.registry, volume=self.name, clock=_SkewedClock(ahead_s))
+        return VolumeClient(self.bus, registry=self.registry, volume=self.name, clock=_create_clock(ahead_s))
 
     async def append_each(self, records: Iterable[bytes]) -> None:
         """Each record in an append of its own; returns once all six copies know them to be durable."""
@@ -129,9 +149,19 @@ class InProcessVolume:
         async with self.client() as client:
             return (await client.read(first_lsn, 1_000, node=node, timeout_s=HANG_TIMEOUT_S)).payloads
 
-    async def status(self, ahead_s: float = 0.0, timeout_s: float = 1.0) -> VolumeState:
-        async with self.client(ahead_s) as client:
-            return await client.status(timeout_s=timeout_s)
+    async def status(self, ahead_s: float = 0.0) -> VolumeState:
+        """The first state for which all running nodes have responded in time."""
+
+        async def read_complete_state() -> VolumeState | None:
+            async with self.client(ahead_s) as client:
+                state = await client.status()
+            running_names = {name for name, (_, task) in self._running.items() if not task.done()}
+            is_complete = all(node.state != "down" for node in state.nodes if node.node in running_names)
+            return state if is_complete else None
+
+        state = await eventually(read_complete_state, "all running nodes respond")
+        assert state is not None
+        return state
 
     async def get_node_state(self, node: str) -> str:
         return next(node_state.state for node_state in (await self.status()).nodes if node_state.node == node)
@@ -176,7 +206,7 @@ def collect_soon(monkeypatch: pytest.MonkeyPatch, segment_bytes: int) -> None:
 async def open_volume(data_dir: Path, *specs: TopicSpec, name: str = "default") -> AsyncIterator[InProcessVolume]:
     """A volume whose services do not run yet; `specs` are topics that are made before it makes its own."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    async with buses.open_bus(buses.BusLocation("embedded:", data_dir)) as bus:
+    async with buses.open_bus(buses.BusLocation("embedded:", data_dir), _create_clock()) as bus:
         await bus.create_topics(specs)
         volume = InProcessVolume(bus, data_dir, name)
         try:
@@ -191,6 +221,16 @@ async def running(data_dir: Path, *specs: TopicSpec, name: str = "default") -> A
     async with open_volume(data_dir, *specs, name=name) as volume:
         await volume.start(*placement.NODES)
         yield volume
+
+
+def on_virtual_time(test: Callable[[Path], Coroutine[Any, Any, None]]) -> Callable[[Path], None]:
+    """Runs a test whose only fixture is `tmp_path` in a simulation, so that its timeouts and counts are exact."""
+
+    @functools.wraps(test)
+    def simulate(tmp_path: Path) -> None:
+        simulation.run(test(tmp_path))
+
+    return simulate
 
 
 class FaultyBus:

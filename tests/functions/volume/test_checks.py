@@ -70,6 +70,6 @@ async def test_the_advice_for_damaged_nodes_is_true(
         return
     report_process(monkeypatch, control.ProcessStatus(name="volume.storage.a1", state="running"))
     (problem,) = await list_problems(volume)
-    for text in (problem.fix, render_status(await volume.status(timeout_s=60.0))):
+    for text in (problem.fix, render_status(await volume.status())):
         assert "from its backup" in text
         assert "volume start" not in text

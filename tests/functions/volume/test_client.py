@@ -151,57 +151,60 @@ async def test_where_no_node_holds_the_read_point_that_is_an_error_and_what_is_t
 
 @pytest.mark.slow
 @pytest.mark.integrity
-async def test_a_lost_quorum_or_an_interrupt_hides_nothing_that_was_acknowledged(volume: InProcessVolume) -> None:
-    records = [f"record {number}".encode() for number in range(1, 4001)]
-    await volume.start("writer")
-    some = asyncio.Event()
+@in_process_cluster.on_virtual_time
+async def test_a_lost_quorum_or_an_interrupt_hides_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume:
+        records = [f"record {number}".encode() for number in range(1, 4001)]
+        await volume.start("writer")
+        some = asyncio.Event()
 
-    async def lose() -> None:
-        await some.wait()
-        await volume.stop("a1", "a2", "b1")
+        async def lose() -> None:
+            await some.wait()
+            await volume.stop("a1", "a2", "b1")
 
-    async with volume.client() as client:
-        parts = [bulk.InputSlice(number, [record]) for number, record in enumerate(records, 1)]
-        losing = asyncio.create_task(lose())
-        report = await bulk.append(client, parts, timeout_s=2.0, progress=lambda count: some.set())
-        await losing
-        assert 0 < report.skip < len(records)
-        assert "3 of 6 nodes respond" in report.error
-        assert report.acknowledged[0].first_record == 1
-        assert (
-            sum(record_range.last_record - record_range.first_record + 1 for record_range in report.acknowledged)
-            == report.records
-        )
-        assert {record_range.first_record for record_range in report.unknown} <= set(
-            range(report.skip + 1, report.skip + 5)
-        )
-        message = str(bulk.interrupted_error(report, len(records), "line"))
-        assert (
-            f"lines 1 to {report.acknowledged[0].last_record} at LSN 1 to {report.acknowledged[0].last_lsn}" in message
-        )
-        assert f"--skip {report.skip}" in message
-        assert f"sixfold volume read --from {report.last_lsn + 1}" in message
-
-        await volume.start("a1", "a2", "b1")
-        some.clear()
-        remaining = parts[report.skip :]
-        interrupted = await bulk.append(
-            client, remaining, timeout_s=HANG_TIMEOUT_S, progress=lambda count: some.set(), stopping=some
-        )
-        assert report.skip < interrupted.skip == report.skip + interrupted.records < len(records)
-        assert "Then: interrupted\nTo continue after line" in str(
-            bulk.interrupted_error(interrupted, len(records), "line")
-        )
-        rest = await bulk.append(
-            client, bulk.split_into_parts(records, skip=interrupted.skip), timeout_s=HANG_TIMEOUT_S
-        )
-        assert (rest.error, rest.skip) == ("", len(records))
-        payloads = (await client.read(1, 10_000, timeout_s=HANG_TIMEOUT_S)).payloads
-        for record_range in (*report.acknowledged, *interrupted.acknowledged, *rest.acknowledged):
+        async with volume.client() as client:
+            parts = [bulk.InputSlice(number, [record]) for number, record in enumerate(records, 1)]
+            losing = asyncio.create_task(lose())
+            report = await bulk.append(client, parts, timeout_s=2.0, progress=lambda count: some.set())
+            await losing
+            assert 0 < report.skip < len(records)
+            assert "3 of 6 nodes respond" in report.error
+            assert report.acknowledged[0].first_record == 1
             assert (
-                payloads[record_range.first_lsn - 1 : record_range.last_lsn]
-                == records[record_range.first_record - 1 : record_range.last_record]
+                sum(record_range.last_record - record_range.first_record + 1 for record_range in report.acknowledged)
+                == report.records
             )
+            assert {record_range.first_record for record_range in report.unknown} <= set(
+                range(report.skip + 1, report.skip + 5)
+            )
+            message = str(bulk.interrupted_error(report, len(records), "line"))
+            assert (
+                f"lines 1 to {report.acknowledged[0].last_record} at LSN 1 to {report.acknowledged[0].last_lsn}"
+                in message
+            )
+            assert f"--skip {report.skip}" in message
+            assert f"sixfold volume read --from {report.last_lsn + 1}" in message
+
+            await volume.start("a1", "a2", "b1")
+            some.clear()
+            remaining = parts[report.skip :]
+            interrupted = await bulk.append(
+                client, remaining, timeout_s=HANG_TIMEOUT_S, progress=lambda count: some.set(), stopping=some
+            )
+            assert report.skip < interrupted.skip == report.skip + interrupted.records < len(records)
+            assert "Then: interrupted\nTo continue after line" in str(
+                bulk.interrupted_error(interrupted, len(records), "line")
+            )
+            rest = await bulk.append(
+                client, bulk.split_into_parts(records, skip=interrupted.skip), timeout_s=HANG_TIMEOUT_S
+            )
+            assert (rest.error, rest.skip) == ("", len(records))
+            payloads = (await client.read(1, 10_000, timeout_s=HANG_TIMEOUT_S)).payloads
+            for record_range in (*report.acknowledged, *interrupted.acknowledged, *rest.acknowledged):
+                assert (
+                    payloads[record_range.first_lsn - 1 : record_range.last_lsn]
+                    == records[record_range.first_record - 1 : record_range.last_record]
+                )
 
 
 def test_a_record_that_is_too_large_is_named_before_anything_is_appended() -> None:

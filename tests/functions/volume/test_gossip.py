@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
@@ -119,8 +120,8 @@ async def events(volume: InProcessVolume, partition: TopicPartition, start: int)
     return decoded
 
 
-@pytest.fixture
-async def aged(tmp_path: Path) -> AsyncIterator[InProcessVolume]:
+@contextlib.asynccontextmanager
+async def run_aged_volume(tmp_path: Path) -> AsyncIterator[InProcessVolume]:
     """A volume of 80 records, the first of which no partition has any more; no writer."""
     short = TopicSpec(name=REDO, partitions=len(placement.NODES), retention_bytes=8_000)
     async with in_process_cluster.running(tmp_path, short) as volume:
@@ -138,34 +139,44 @@ async def aged(tmp_path: Path) -> AsyncIterator[InProcessVolume]:
         yield volume
 
 
-async def test_a_node_that_lacks_much_gets_it_from_its_peers_and_the_end_from_the_writer(aged: InProcessVolume) -> None:
-    record = b"x" * 400
-    async with aged.writer(settings=LONG_TIMEOUTS) as writer:
-        for _ in range(15):
-            last = await writer.append([record] * 1000)
-        await eventually(lambda: aged.is_caught_up(last.last_lsn), "all have all")
-        await aged.lose("c1")
-        redo = TopicPartition(placement.topics("default").redo, placement.PARTITION["c1"])
-        results = TopicPartition(placement.topics("default").node_replies, 0)
-        before = (await aged.bus.offsets(redo)).end, (await aged.bus.offsets(results)).end
-        sent: list[int] = []
+@in_process_cluster.on_virtual_time
+async def test_a_node_that_lacks_much_gets_it_from_its_peers_and_the_end_from_the_writer(tmp_path: Path) -> None:
+    async with run_aged_volume(tmp_path) as aged:
+        record = b"x" * 400
+        async with aged.writer(settings=LONG_TIMEOUTS) as writer:
+            for _ in range(15):
+                last = await writer.append([record] * 1000)
+            await eventually(lambda: aged.is_caught_up(last.last_lsn), "all have all")
+            await aged.lose("c1")
+            redo = TopicPartition(placement.topics("default").redo, placement.PARTITION["c1"])
+            results = TopicPartition(placement.topics("default").node_replies, 0)
 
-        async def going_on() -> bool:
-            sent.append((await writer.append([b"meanwhile"])).last_lsn)
-            return await aged.is_caught_up(sent[-1])
+            async def is_partition_trimmed() -> bool:
+                offsets = await aged.bus.offsets(redo)
+                return offsets.end - offsets.start <= 3
 
-        await aged.start("c1")
-        await eventually(going_on, "the node is level and counts", 60.0)
-        assert await aged.read("c1", 81) == [record] * 1000
-    batches = [event for event in await events(aged, redo, before[0]) if isinstance(event, VolumeRedoBatch)]
-    assert sum(len(event.payloads) for event in batches) < 5_000, "it lacked 15,080 records"
-    to_all = [event for event in await events(aged, results, before[1]) if isinstance(event, VolumeReadReplied)]
-    # On a busy machine, the writer can receive more than it sends on.
-    assert sum(len(batch) for event in to_all for batch in event.batches) < 5_000_000, "it lacked 6,000,000 bytes"
-    requests = placement.topics("default").node_requests  # where nodes reply to each other, too
-    peer_events = [event for number in range(6) for event in await events(aged, TopicPartition(requests, number), 0)]
-    serving_peers = {event.node for event in peer_events if isinstance(event, VolumeReadReplied) and event.batches}
-    assert len(serving_peers) > 1, "several peers served"
+            await eventually(is_partition_trimmed, "retention took what the node lacks")
+            await aged.bus.alter_topic(TopicSpec(name=REDO, partitions=len(placement.NODES)))  # keeps what is counted
+            before = (await aged.bus.offsets(redo)).end, (await aged.bus.offsets(results)).end
+            sent: list[int] = []
+
+            async def going_on() -> bool:
+                sent.append((await writer.append([b"meanwhile"])).last_lsn)
+                return await aged.is_caught_up(sent[-1])
+
+            await aged.start("c1")
+            await eventually(going_on, "the node is level and counts", 60.0, every_s=0.2)
+            assert await aged.read("c1", 81) == [record] * 1000
+        to_all = [event for event in await events(aged, results, before[1]) if isinstance(event, VolumeReadReplied)]
+        assert sum(len(batch) for event in to_all for batch in event.batches) < 400_000, "it lacked 6,000,000 bytes"
+        batches = [event for event in await events(aged, redo, before[0]) if isinstance(event, VolumeRedoBatch)]
+        assert sum(len(event.payloads) for event in batches) < 1_000, "it lacked 15,080 records"
+        requests = placement.topics("default").node_requests  # where nodes reply to each other, too
+        peer_events = [
+            event for number in range(6) for event in await events(aged, TopicPartition(requests, number), 0)
+        ]
+        serving_peers = {event.node for event in peer_events if isinstance(event, VolumeReadReplied) and event.batches}
+        assert len(serving_peers) > 1, "several peers served"
 
 
 def test_a_node_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_lacked() -> None:
@@ -197,38 +208,40 @@ def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_tha
 
 @pytest.mark.slow
 @pytest.mark.integrity
-async def test_an_emptied_node_is_filled_by_its_peers_and_counts_once_a_writer_admits_it(aged: InProcessVolume) -> None:
+@in_process_cluster.on_virtual_time
+async def test_an_emptied_node_is_filled_by_its_peers_and_counts_once_a_writer_admits_it(tmp_path: Path) -> None:
     """Only a writer can say how far the volume goes."""
+    async with run_aged_volume(tmp_path) as aged:
 
-    async def filled() -> bool:
-        return any(node.node == "b1" and node.complete_lsn == 80 for node in (await aged.status()).nodes)
+        async def filled() -> bool:
+            return any(node.node == "b1" and node.complete_lsn == 80 for node in (await aged.status()).nodes)
 
-    await aged.lose("b1")
-    await aged.start("b1")
-    await eventually(filled, "the node has everything", 60.0)
-    await aged.stop("a1", "a2", "c1")
-    with pytest.raises(QuorumLostError) as lost:
-        async with aged.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
-            pass
-    assert lost.value.joining == ("b1",)
-    assert "of which b1 lost their logs and do not count until they have caught up" in str(lost.value)
-    assert "so the volume allows reads of records on the available nodes; no recovery" in str(lost.value)
-    status = await aged.status()
-    assert (status.responding_nodes, status.writable) == (3, False)
-    rendered = in_process_cluster.render_status(status)
-    assert "joining" in rendered
-    assert "3 of 6 nodes respond (b1 lost their logs and do not count until they have caught up)" in rendered
+        await aged.lose("b1")
+        await aged.start("b1")
+        await eventually(filled, "the node has everything", 60.0, every_s=0.5)
+        await aged.stop("a1", "a2", "c1")
+        with pytest.raises(QuorumLostError) as lost:
+            async with aged.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
+                pass
+        assert lost.value.joining == ("b1",)
+        assert "of which b1 lost their logs and do not count until they have caught up" in str(lost.value)
+        assert "so the volume allows reads of records on the available nodes; no recovery" in str(lost.value)
+        status = await aged.status()
+        assert (status.responding_nodes, status.writable) == (3, False)
+        rendered = in_process_cluster.render_status(status)
+        assert "joining" in rendered
+        assert "3 of 6 nodes respond (b1 lost their logs and do not count until they have caught up)" in rendered
 
-    await aged.start("a1")
-    async with aged.writer(settings=LONG_TIMEOUTS) as writer:
-        assert writer.durable_lsn == 80
-        last = await writer.append([b"a zone and a disk were lost"])
-        assert last.first_lsn == 81
-        await aged.start("a2", "c1")
-        await eventually(lambda: aged.is_caught_up(81), "all six are level")
-    await aged.stop("b1")
-    await aged.start("b1")
-    assert await aged.is_caught_up(81), "it still counts after a restart"
+        await aged.start("a1")
+        async with aged.writer(settings=LONG_TIMEOUTS) as writer:
+            assert writer.durable_lsn == 80
+            last = await writer.append([b"a zone and a disk were lost"])
+            assert last.first_lsn == 81
+            await aged.start("a2", "c1")
+            await eventually(lambda: aged.is_caught_up(81), "all six are level")
+        await aged.stop("b1")
+        await aged.start("b1")
+        assert await aged.is_caught_up(81), "it still counts after a restart"
 
 
 async def test_an_emptied_node_joins_although_its_partition_has_the_first_record(volume: InProcessVolume) -> None:
@@ -244,25 +257,27 @@ async def test_an_emptied_node_joins_although_its_partition_has_the_first_record
         await eventually(lambda: volume.is_caught_up(1), "b1 counts again")
 
 
-async def test_four_lost_directories_stop_a_volume_until_an_operator_trusts_the_partitions(
-    volume: InProcessVolume,
-) -> None:
-    volume.bus = in_process_cluster.FaultyBus(volume.bus)  # without links, as on Kafka
-    await volume.append_each([b"one"])
-    lost = placement.NODES[:4]
-    for node in lost:
-        await volume.lose(node)
-    await volume.start(*lost)
-    with pytest.raises(QuorumLostError, match=r"Bring their directories back .* restore the volume from its backup"):
-        async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
-            pass
-    for node in lost:
-        await volume.lose(node)
-    await volume.close()
-    await volume.bus.delete_topic(placement.topics(volume.name).membership)
-    await volume.start(*placement.NODES)
-    await volume.append_each([b"two"])
-    assert await volume.read() == [b"one", b"two"]
+@in_process_cluster.on_virtual_time
+async def test_four_lost_directories_stop_a_volume_until_an_operator_trusts_the_partitions(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume:
+        volume.bus = in_process_cluster.FaultyBus(volume.bus)  # without links, as on Kafka
+        await volume.append_each([b"one"])
+        lost = placement.NODES[:4]
+        for node in lost:
+            await volume.lose(node)
+        await volume.start(*lost)
+        with pytest.raises(
+            QuorumLostError, match=r"Bring their directories back .* restore the volume from its backup"
+        ):
+            async with volume.writer(settings=WriterSettings(takeover_timeout_s=2.0)):
+                pass
+        for node in lost:
+            await volume.lose(node)
+        await volume.close()
+        await volume.bus.delete_topic(placement.topics(volume.name).membership)
+        await volume.start(*placement.NODES)
+        await volume.append_each([b"two"])
+        assert await volume.read() == [b"one", b"two"]
 
 
 async def test_a_reply_that_waits_for_a_peers_broker_holds_up_no_other(

@@ -43,29 +43,31 @@ LOST = ("a1", "a2", "b1")
 REDO = placement.topics(placement.DEFAULT_VOLUME).redo
 
 
-async def test_a_writer_without_a_quorum_holds_a_bounded_number_of_bytes(volume: InProcessVolume) -> None:
-    settings = WriterSettings(
-        limits=sequencer.WriterLimits(window_bytes_max=1_000_000), waiting_bytes_max=1_000_000, append_timeout_s=2.0
-    )
-    record = b"x" * 100_000
-    async with volume.writer(settings=settings) as writer:
-        await writer.append([record])
-        await volume.stop(*LOST)
-        tasks = [asyncio.create_task(writer.append([record])) for _ in range(60)]
+@in_process_cluster.on_virtual_time
+async def test_a_writer_without_a_quorum_holds_a_bounded_number_of_bytes(tmp_path: Path) -> None:
+    async with in_process_cluster.running(tmp_path) as volume:
+        settings = WriterSettings(
+            limits=sequencer.WriterLimits(window_bytes_max=1_000_000), waiting_bytes_max=1_000_000, append_timeout_s=2.0
+        )
+        record = b"x" * 100_000
+        async with volume.writer(settings=settings) as writer:
+            await writer.append([record])
+            await volume.stop(*LOST)
+            tasks = [asyncio.create_task(writer.append([record])) for _ in range(60)]
 
-        def buffered_bytes() -> int:
-            sent = writer.sequencer.window(1, 1 << 40)
-            return sum(batch.payload_bytes for batch in sent) + writer.sequencer.count_waiting()[1]
+            def buffered_bytes() -> int:
+                sent = writer.sequencer.window(1, 1 << 40)
+                return sum(batch.payload_bytes for batch in sent) + writer.sequencer.count_waiting()[1]
 
-        await eventually(lambda: buffered_bytes() >= 2_000_000, "the writer is full")
-        assert buffered_bytes() <= 2_300_000
-        outcomes = await asyncio.gather(*tasks, return_exceptions=True)
-        assert all(isinstance(outcome, QuorumLostError) for outcome in outcomes), outcomes
-        written = [outcome for outcome in outcomes if "None of its records was written" not in str(outcome)]
-        assert len(written) <= 13
-        await volume.start(*LOST)
-        assert isinstance(await writer.append([record]), AppendResult)
-        assert buffered_bytes() == 0
+            await eventually(lambda: buffered_bytes() >= 2_000_000, "the writer is full")
+            assert buffered_bytes() <= 2_300_000
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+            assert all(isinstance(outcome, QuorumLostError) for outcome in outcomes), outcomes
+            written = [outcome for outcome in outcomes if "None of its records was written" not in str(outcome)]
+            assert len(written) <= 13
+            await volume.start(*LOST)
+            assert isinstance(await writer.append([record]), AppendResult)
+            assert buffered_bytes() == 0
 
 
 async def test_what_is_larger_than_a_volume_takes_is_rejected_at_once(volume: InProcessVolume) -> None:
@@ -334,6 +336,7 @@ async def test_appends_are_acknowledged_without_a_zone_and_it_is_level_once_it_i
 
 @pytest.mark.slow
 @pytest.mark.integrity
+@in_process_cluster.on_virtual_time
 async def test_a_zone_may_stop_and_one_more_node_stops_writes_only(tmp_path: Path) -> None:
     async with (
         in_process_cluster.running(tmp_path, name="orders") as volume,
