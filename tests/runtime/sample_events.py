@@ -16,7 +16,7 @@ from sixfold.bus.base import Header
 from sixfold.clock import Clock, SystemClock
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.testing import LIMITS, Harness
+from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker import runner
 from sixfold_events import cloudevents
 
@@ -135,6 +135,11 @@ class _RunningClock(SystemClock):
         return self.monotonic() + self._offset_s
 
 
+def _create_running_clock(start_s: float) -> Clock:
+    loop = simulation.get_loop()
+    return _RunningClock(start_s) if loop is None else simulation.VirtualClock(start_s - loop.time())
+
+
 @contextlib.asynccontextmanager
 async def run_second_worker(
     harness: Harness, tested_function: AnyFunction, bus: Any = None, clock: Clock | None = None, **options: Any
@@ -145,9 +150,11 @@ async def run_second_worker(
         name="beside",
         data_dir=harness.data_dir,
         registry=harness.process.registry,
-        clock=clock or _RunningClock(harness.clock.now()),
+        clock=clock or _create_running_clock(harness.clock.now()),
         bus=cast("Bus", bus or harness.bus),
     )
+    if simulation.get_loop() is not None:
+        options.setdefault("bus_clock", simulation.VirtualClock())
     run = runner.FunctionRunner(tested_function, process, **{"settings": LIMITS, **options})
     task = asyncio.create_task(run.run(process.stopping))
     try:

@@ -35,7 +35,7 @@ from sixfold.bus.base import Header, Record
 from sixfold.clock import SystemClock
 from sixfold.errors import DeclarationError
 from sixfold.functions import AnyFunction
-from sixfold.testing import LIMITS, Harness, ManualClock
+from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold.worker.dead_letters import DeadLetters
 
 
@@ -43,7 +43,7 @@ def valid_record(number: int, partition: int | None = None) -> NewRecord:
     return create_record(Order(number=number), partition=partition)
 
 
-async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
+def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
     """If it returns nevertheless, its record is done."""
     cancelled: list[int] = []
 
@@ -60,12 +60,15 @@ async def test_a_handler_beyond_its_time_limit_is_cancelled() -> None:
         if order.number == 2 and ctx.attempt == 1:
             raise asyncio.CancelledError  # it was not cancelled, so it failed like with any other error
 
-    async with Harness(slow, clock=SystemClock(), topics=ONE) as harness:
-        await deliver(harness, *orders(5))
-        (letter,) = await harness.dead_letters(slow)
-        assert "timeout_s=0.05" in letter.error_message
-        assert (letter.offset, letter.attempts) == (1, 2)
-        assert harness.worker(slow).counters.attempts == 7
+    async def scenario() -> None:
+        async with Harness(slow, clock=simulation.VirtualClock(), topics=ONE) as harness:
+            await deliver(harness, *orders(5))
+            (letter,) = await harness.dead_letters(slow)
+            assert "timeout_s=0.05" in letter.error_message
+            assert (letter.offset, letter.attempts) == (1, 2)
+            assert harness.worker(slow).counters.attempts == 7
+
+    simulation.run(scenario(), seed=0)
     assert cancelled == [1, 1, 3]
 
 
@@ -106,7 +109,9 @@ async def test_a_sync_handler_never_runs_twice_at_once() -> None:
         await eventually(lambda: harness.worker(thread).counters.attempts == 1, "the first attempt takes too long")
         release.set()
         await harness.until_idle()
-    assert steps == [("begun", 1), ("ended", 1), ("begun", 2), ("ended", 2)]
+        attempts = harness.worker(thread).counters.attempts  # a thread that starts late exceeds the limit too
+    assert attempts >= 2
+    assert steps == [(step, attempt) for attempt in range(1, attempts + 1) for step in ("begun", "ended")]
 
 
 @pytest.mark.parametrize(

@@ -81,7 +81,7 @@ async def hang() -> None:
     await asyncio.Event().wait()
 
 
-async def test_a_stop_has_a_deadline() -> None:
+def test_a_stop_has_a_deadline() -> None:
     stuck = asyncio.Event()
 
     async def never(commit: Any, **options: Any) -> None:
@@ -94,13 +94,17 @@ async def test_a_stop_has_a_deadline() -> None:
             await hang()
 
     limits = dataclasses.replace(LIMITS, drain_s=0.5)
-    loop = asyncio.get_running_loop()
-    async with Harness(events=[Order], topics=ONE) as harness:
-        await harness.publish(*orders(2))
-        async with run_second_worker(harness, hung, WrappedBus(harness.bus, commit=never), settings=limits):
-            await stuck.wait()
-            started_s = loop.time()
-        assert limits.stop_s - 0.1 <= loop.time() - started_s <= limits.stop_s + 0.5
+
+    async def measure_stop_s() -> float:
+        loop = asyncio.get_running_loop()
+        async with Harness(events=[Order], topics=ONE) as harness:
+            await harness.publish(*orders(2))
+            async with run_second_worker(harness, hung, WrappedBus(harness.bus, commit=never), settings=limits):
+                await stuck.wait()
+                started_s = loop.time()
+            return loop.time() - started_s
+
+    assert simulation.run(measure_stop_s(), seed=0) == pytest.approx(limits.stop_s, abs=0.1)
 
 
 async def test_a_rebalance_does_not_repeat_a_running_record() -> None:

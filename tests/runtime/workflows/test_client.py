@@ -24,7 +24,7 @@ from sixfold import (
     errors,
     workflow,
 )
-from sixfold.testing import Harness, SyncHarness
+from sixfold.testing import Harness, SyncHarness, simulation
 from sixfold.workflows import client as clients
 from sixfold.workflows import store
 
@@ -117,20 +117,23 @@ async def test_a_timeout_says_what_the_run_waits_for_and_an_expired_run_is_unkno
 
 
 @pytest.mark.slow
-async def test_waiters_read_only_at_the_start_and_the_end_of_a_chain_of_histories() -> None:
-    async with Harness(tour) as harness:
-        trips = [f"t{number:03d}" for number in range(40)]
-        with mock.patch.object(
-            store.RunReader, "read_info", autospec=True, side_effect=store.RunReader.read_info
-        ) as spy:
-            results = asyncio.gather(*(harness.client.get_run(tour, trip).result() for trip in trips))
-            await eventually(lambda: spy.call_count >= len(trips), "all wait")
-            await harness.publish(*(TourWanted(trip=trip, stops=0, rounds=2) for trip in trips))
-            assert await results == [2] * len(trips)
-        assert spy.call_count <= 2 * len(trips)
-        page = await harness.client.list_runs(tour, status="completed", prefix="t01", after="t012", limit=2)
-        assert [(info.id, info.restarts) for info in page] == [("t013", 2), ("t014", 2)]
-        assert await harness.client.list_runs(tour, status="running") == []
+def test_waiters_read_only_at_the_start_and_the_end_of_a_chain_of_histories() -> None:
+    async def scenario() -> None:
+        async with Harness(tour) as harness:
+            trips = [f"t{number:03d}" for number in range(40)]
+            with mock.patch.object(
+                store.RunReader, "read_info", autospec=True, side_effect=store.RunReader.read_info
+            ) as spy:
+                results = asyncio.gather(*(harness.client.get_run(tour, trip).result() for trip in trips))
+                await eventually(lambda: spy.call_count >= len(trips), "all wait")
+                await harness.publish(*(TourWanted(trip=trip, stops=0, rounds=2) for trip in trips))
+                assert await results == [2] * len(trips)
+            assert spy.call_count == 2 * len(trips)
+            page = await harness.client.list_runs(tour, status="completed", prefix="t01", after="t012", limit=2)
+            assert [(info.id, info.restarts) for info in page] == [("t013", 2), ("t014", 2)]
+            assert await harness.client.list_runs(tour, status="running") == []
+
+    simulation.run(scenario(), seed=0)
 
 
 async def test_the_starter_of_a_run_reads_the_table_only_if_the_id_was_in_use() -> None:
