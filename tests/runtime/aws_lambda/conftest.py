@@ -12,7 +12,7 @@ import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
-from tests.runtime.aws_lambda.invoked_app import blocking, counting, echo, greet, unruly, worked
+from tests.runtime.aws_lambda.invoked_app import blocking, counting, echo, greet, hasty, unruly, worked
 from tests.runtime.cli.conftest import sixfold as sixfold
 from tests.runtime.gateway.conftest import running
 from tests.support.handler_messages import FILE
@@ -21,7 +21,7 @@ from tests.support.records import read_all
 from sixfold.bus import Bus, Record
 from sixfold.process import Process
 
-FUNCTIONS = (greet, unruly, counting, echo, worked, blocking)
+FUNCTIONS = (greet, unruly, counting, echo, hasty, worked, blocking)
 
 
 class LambdaGateway(NamedTuple):

@@ -77,7 +77,8 @@ def handler(event: Any, context: Any) -> Any:
     return {"got": event, "id": context.aws_request_id, "custom": client.custom if client else None}
 
 
-echo = lambda_function(handler, name="echo", timeout_s=0.5)
+echo = lambda_function(handler, name="echo")
+hasty = lambda_function(handler, name="hasty", timeout_s=0.5)
 
 
 async def collect(event: Any, context: Any) -> Any:

@@ -65,7 +65,7 @@ async def test_errors_have_the_format_of_lambda_and_do_not_end_the_gateway(serve
         ("greet", {"name": "nobody"}, "PermanentError", "nobody is there"),
         ("greet", {"name": "cut"}, "PermanentError", "cut \ud83d"),
         ("greet", {"name": "later"}, "TemporaryError", "not now"),
-        ("echo", "sleep", "Sandbox.Timedout", ""),
+        ("hasty", "sleep", "Sandbox.Timedout", ""),
         ("echo", "fail", "ValueError", "a bad event"),
     ):
         body, response = await served.invoke(name, payload)
@@ -151,10 +151,10 @@ async def test_calls_run_side_by_side_up_to_a_limit_and_reuse_processes(
 
 
 async def test_boto3_lists_and_describes_functions(served: LambdaGateway) -> None:
-    response = await served.call("get_function", FunctionName="echo")
+    response = await served.call("get_function", FunctionName="hasty")
     configuration = response["Configuration"]
     fields = ("FunctionName", "Version", "Description", "Timeout", "MemorySize")
-    assert [configuration[name] for name in fields] == ["echo", "$LATEST", "Whatever the event says.", 1, 128]
+    assert [configuration[name] for name in fields] == ["hasty", "$LATEST", "Whatever the event says.", 1, 128]
     assert configuration["Handler"] == "tests.runtime.aws_lambda.invoked_app.handler"
     same = await served.call("get_function_configuration", FunctionName=configuration["FunctionArn"])
     assert {name: same[name] for name in configuration} == configuration

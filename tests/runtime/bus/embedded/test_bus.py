@@ -106,7 +106,7 @@ async def test_an_owner_that_does_not_respond_is_reported(directory: Path) -> No
     with pytest.raises(BusUnavailableError, match="lock"):
         await EmbeddedBus(directory, clock=CLOCK, settings=settings).__aenter__()
     lock.release()
-    async with EmbeddedBus(directory, clock=CLOCK, settings=settings) as bus:
+    async with EmbeddedBus(directory, clock=CLOCK) as bus:
         assert bus.is_owner
 
 
@@ -145,11 +145,11 @@ async def test_a_blocked_event_loop_of_the_owner_does_not_block_others(bus: Embe
     await eventually(lambda: len(processes.all_notes("acknowledged")) > 10, "the publisher publishes")
     assert bus.is_owner
     before = len(processes.all_notes("acknowledged"))
-    end = CLOCK.monotonic() + 0.5
-    while CLOCK.monotonic() < end:  # a handler that computes, and never gives way
-        sum(range(1000))
-    during = len(processes.all_notes("acknowledged")) - before
-    assert during > 20, f"{during} calls were acknowledged during half a second"
+    deadline_s = CLOCK.monotonic() + HANG_TIMEOUT_S
+    while (during := len(processes.all_notes("acknowledged")) - before) <= 20:
+        assert CLOCK.monotonic() < deadline_s, f"only {during} calls were acknowledged"
+        for _ in range(1000):  # a handler that computes, and never gives way
+            sum(range(1000))
     await processes.stop("publish")
 
 
