@@ -42,13 +42,10 @@ def image() -> str:
 def find_or_start() -> Iterator[str]:
     """Bootstrap servers of the first broker that can be had. Raises NoBrokerError.
 
-    Tests that run in several processes share the one in SIXFOLD_TEST_KAFKA, or have one each, where it names several
-    with spaces between; where it names none each process starts its own.
+    Tests that run in several processes share the one in SIXFOLD_TEST_KAFKA. Without it, each process starts its own.
     """
-    configured = os.environ.get("SIXFOLD_TEST_KAFKA", "").split()
-    if configured:
-        worker = os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")
-        yield configured[int(worker) % len(configured)]
+    if configured := os.environ.get("SIXFOLD_TEST_KAFKA"):
+        yield configured
         return
     try:
         check_engine()
