@@ -128,7 +128,7 @@ async def run_system(
             await stack.enter_async_context(_run_isolated_workers(process, all_functions, catalog.topics, injector))
         elif all_functions:
             workers = await stack.enter_async_context(run_workers(process, all_functions, catalog.topics))
-            await _wait_until_started(process, workers)
+            await _wait_until_started(process, all_functions, workers)
         is_shared = shares_process and injector is None
         gateway = GatewayServer(process, capabilities, functions, shares_process=is_shared, injector=injector)
         await gateway.start()
@@ -232,15 +232,26 @@ def _create_sibling(process: Process, name: str, injector: FaultInjector | None)
     return Process(name=name, data_dir=process.data_dir, registry=process.registry, clock=process.clock, bus=bus)
 
 
-async def _wait_until_started(process: Process, workers: asyncio.Task[None]) -> None:
+async def _wait_until_started(process: Process, functions: Sequence[AnyFunction], workers: asyncio.Task[None]) -> None:
     running_functions = await process.resources.get(runner.RunningFunctions)
+    names = [function.name for function in key_by.expand(functions)]
 
     def have_started() -> bool:
         if workers.done():
             workers.result()
-        return bool(running_functions.counters) and running_functions.check_started()
+        return all(_has_started(running_functions.find(name)) for name in names)
 
     await eventually(have_started, "all workers have started", every_s=START_POLL_S)
+
+
+def _has_started(function_runner: runner.FunctionRunner | None) -> bool:
+    """A crash is no failure here: the worker restarts, for example after a timeout of a busy broker."""
+    if function_runner is None:
+        return False
+    if function_runner.bug is not None:
+        raise function_runner.bug
+    worker = function_runner.worker
+    return function_runner.has_waited or (worker is not None and worker.has_started)
 
 
 @contextlib.asynccontextmanager
