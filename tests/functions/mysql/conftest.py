@@ -28,6 +28,13 @@ def sixfold(mariadb: debian.Programs, tmp_path_factory: pytest.TempPathFactory) 
 
 
 @pytest.fixture(scope="module")
-def shop(sixfold: commands.Sixfold) -> databases.Database:
+def shared_shop(sixfold: commands.Sixfold) -> databases.Database:
     """A database with a primary and one replica."""
     return databases.up(sixfold, "shop")
+
+
+@pytest.fixture
+def shop(shared_shop: databases.Database) -> databases.Database:
+    """The module's database, once it has recovered from the previous test."""
+    shared_shop.wait_until_healthy()
+    return shared_shop

@@ -109,6 +109,23 @@ class Database:
         eventually_sync(is_synced, f"all servers of {self.name} are level")
         return servers
 
+    def wait_until_healthy(self) -> None:
+        """Waits until all processes of the database run, all storage nodes count, and all servers are level."""
+
+        def are_processes_running() -> bool:
+            processes = self.sixfold.json("status")["processes"]
+            return all(
+                process["state"] == "running" for process in processes if self.name in process["name"].split(".")
+            )
+
+        def are_nodes_up() -> bool:
+            nodes = self.sixfold.json("mysql", "status", self.name)["volume"]["nodes"]
+            return all(node["state"] == "up" for node in nodes)
+
+        eventually_sync(are_processes_running, f"all processes of {self.name} run")
+        eventually_sync(are_nodes_up, f"all storage nodes of {self.name} are up")
+        self.wait_until_synced()
+
     def primary(self) -> dict[str, Any]:
         """The primary's report, once all servers are level."""
         return next(server for server in self.wait_until_synced().values() if server["role"] == "primary")

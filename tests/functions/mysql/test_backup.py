@@ -35,7 +35,7 @@ ROWS = "SELECT id FROM orders ORDER BY id"
 
 
 @pytest.fixture(scope="module")
-def shop(sixfold: Sixfold) -> Database:
+def shared_shop(sixfold: Sixfold) -> Database:
     shop = databases.up(sixfold, "shop", "--replicas", "0")
     shop.run("CREATE TABLE orders (id SERIAL PRIMARY KEY, body LONGBLOB)")
     return shop

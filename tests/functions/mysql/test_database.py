@@ -40,7 +40,7 @@ TABLES = itertools.count()
 
 
 @pytest.fixture(scope="module")
-def shop(sixfold: Sixfold) -> Database:
+def shared_shop(sixfold: Sixfold) -> Database:
     """A database whose two servers have fixed ports."""
     return databases.up(sixfold, "shop", "--server-port", databases.free_port())
 

@@ -44,8 +44,18 @@ def as_operator(shop: Database, statement: str) -> None:
 
 
 def crash_primary(shop: Database) -> None:
+    """Kills the primary's MariaDB. It restarts only after the failover, because it could win the election."""
     primary = shop.primary()
-    os.kill(primary["pid"], signal.SIGKILL)
+    process = f"mysql.server.{shop.name}.{primary['server']}"
+    shop.signal(process, signal.SIGSTOP)
+    try:
+        os.kill(primary["pid"], signal.SIGKILL)
+        eventually_sync(
+            lambda: shop.sixfold.json("mysql", "status", shop.name)["primary"] not in ("", primary["server"]),
+            "failover",
+        )
+    finally:
+        shop.signal(process, signal.SIGCONT)
     eventually_sync(lambda: shop.servers()[primary["server"]]["pid"] not in (0, primary["pid"]), "it has restarted")
     assert shop.primary()["server"] != primary["server"]
 
