@@ -180,6 +180,10 @@ def test_the_doctor_finds_a_process_that_crashes_at_each_start(system: Sixfold) 
     eventually_sync(
         lambda: re.search(r"a1 has ended unexpectedly.*a1\.log", run_doctor(system), re.DOTALL), "it is found"
     )
+    system.run_ok("stop", "volume.storage.a1")
+    node_dir.unlink()
+    node_dir.with_name("moved").rename(node_dir)
+    system.run_ok("start", "volume.storage.a1")
 
 
 @pytest.mark.slow
