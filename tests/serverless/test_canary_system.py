@@ -88,16 +88,16 @@ async def has_handled(bus: Bus, function: str, count: int) -> bool:
     ("statement", "partitions", "reason"),
     [
         ("raise PermanentError('a bug')", 3, "would become a dead letter: PermanentError: a bug"),
-        ("raise KeyError('a bug')", 3, "keeps failing|events failed"),
+        ("raise KeyError('a bug')", 1, "keeps failing|events failed"),
         ("os._exit(3)", 3, "crashed 3 times"),
         ("await asyncio.sleep(0.2)", 3, "each takes"),
-        ("await asyncio.sleep(0.2)", 1, "each takes"),
         ("await asyncio.sleep(1000)", 3, "no event was finished|events failed"),
     ],
 )
 async def test_a_worse_canary_fails(
     host: Host, names: naming.Names, statement: str, partitions: int, reason: str
 ) -> None:
+    """One case for each kind of evidence. `test_verdict.py` covers the rules."""
     assert re.search(reason, (await run_canary(host, names, statement, partitions=partitions)).reason)
 
 
@@ -122,24 +122,27 @@ async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried
     ]
     await host.release(stable, Canary(number=candidate.number, weight=0.5, stops_at_dead_letter=(function,)))
 
-    async def judge(lost_s_max: float) -> str:
-        """Returns the verdict on a canary whose time is up."""
-        monkeypatch.setattr(trial, "LOST_S_MAX", lost_s_max)
+    async def judge(obstacle: str | None = None) -> str:
+        """Returns the verdict on a canary whose time is up. Its wait ends once the trial reports `obstacle`."""
+        monkeypatch.setattr(trial, "LOST_S_MAX", 100)
         period = trial.Trial(0, CanaryTime())
-        verdict = await watch(
-            host.process, "shop", started_at_ms=0, trial=period, on_progress=lambda _: asyncio.sleep(0)
-        )
+
+        async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
+            if obstacle is not None and obstacle in period.time.obstacle:
+                monkeypatch.setattr(trial, "LOST_S_MAX", 1)
+
+        verdict = await watch(host.process, "shop", started_at_ms=0, trial=period, on_progress=on_progress)
         return verdict.reason
 
     await pause.write(bus, function, pause.Pause(since_ms=clocks.now_ms(clock)))
-    assert re.search("could not be tested.*is paused", await judge(3))
+    assert re.search("could not be tested.*is paused", await judge("is paused"))
     await host.stop(kill=True)
     await pause.resume(bus, function)
     await waiting.wait_until_equal(lambda: bus.list_members(function), [])
-    assert re.search("could not be tested.*no worker", await judge(3))
+    assert re.search("could not be tested.*no worker", await judge("no worker"))
     await bus.publish([NewRecord(topic, b"{}", partition=0)])
     await host.start()
-    assert "a bug" in await judge(100)
+    assert "a bug" in await judge()
 
 
 @pytest.mark.slow
