@@ -9,7 +9,7 @@ import itertools
 import json
 import os
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,7 +59,7 @@ class Visit(NamedTuple):
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit]:
+async def shared_visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit]:
     if browsers.program() is None:
         missing("Chromium is missing; install the package chromium")
     directory = tmp_path_factory.mktemp("dashboard")
@@ -77,6 +77,22 @@ async def visit(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Visit
     finally:
         await scene.tree.stop()
         await system.stop_deployed_services(scene.tree.data_dir)
+
+
+@pytest.fixture
+def visit(shared_visit: Visit) -> Iterator[Visit]:
+    """After each test, checks that no request has left the gateway and that nothing has violated the policy."""
+    yield shared_visit
+    events = shared_visit.browser.events
+    urls = {event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"}
+    assert urls
+    assert [url for url in urls if not url.startswith(shared_visit.url)] == []
+    assert [event for event in events if event["method"] == "Runtime.exceptionThrown"] == []
+    logged = [event["params"]["entry"] for event in events if event["method"] == "Log.entryAdded"]
+    errors = [
+        log_entry["text"] for log_entry in logged if log_entry["level"] == "error" and log_entry["source"] != "network"
+    ]
+    assert [error for error in errors if "TrustedHTML" not in error] == [], "one test tries to write markup"
 
 
 async def test_the_first_view_is_small_and_leaves_no_ticket_in_the_address(visit: Visit) -> None:
@@ -292,7 +308,10 @@ async def test_every_kind_of_page_is_accessible_in_light_and_dark_and_on_a_phone
     assert {clicks: page_faults for clicks, page_faults in faults_by_page.items() if page_faults} == {}
 
 
-async def test_four_frequent_tasks_that_change_something_take_three_clicks(visit: Visit) -> None:
+async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_deployment_can_be_stopped(
+    visit: Visit,
+) -> None:
+    """The stops need the deployments that the changes create."""
     scene, browser = visit.scene, visit.browser
     (scene.tree.data_dir / shop.FIXED_MARKER).touch()
     await visit.frequent("Dead letters", ("Redrive", "120000"), shows="Sent 1 back to charge")
@@ -319,9 +338,6 @@ async def test_four_frequent_tasks_that_change_something_take_three_clicks(visit
         for path in scene.tree.data_dir.glob("deploy/instances/*/root/srv/web-service/REVISION")
     ] == [first] * 3
 
-
-async def test_a_pipeline_and_a_running_deployment_can_be_stopped(visit: Visit) -> None:
-    scene = visit.scene
     await visit.task("Pipelines", "Run", "Run", shows="review: Waits for approval")
     await visit.task("Pipelines", "web", "Stop", "Stop", shows="Stopped")
     await visit.task("Pipelines", "web", "Retry", shows="Waits for approval")
@@ -346,16 +362,3 @@ async def test_the_form_signs_in_without_sending_the_secret(visit: Visit) -> Non
     await browser.click("Sign in")
     await browser.wait_for_text("operator")
     assert secret not in json.dumps(browser.events)
-
-
-async def test_no_request_has_left_the_gateway_and_nothing_has_violated_the_policy(visit: Visit) -> None:
-    events = visit.browser.events
-    urls = {event["params"]["request"]["url"] for event in events if event["method"] == "Network.requestWillBeSent"}
-    assert urls
-    assert [url for url in urls if not url.startswith(visit.url)] == []
-    assert [event for event in events if event["method"] == "Runtime.exceptionThrown"] == []
-    logged = [event["params"]["entry"] for event in events if event["method"] == "Log.entryAdded"]
-    errors = [
-        log_entry["text"] for log_entry in logged if log_entry["level"] == "error" and log_entry["source"] != "network"
-    ]
-    assert [error for error in errors if "TrustedHTML" not in error] == [], "a test above has tried that one"
