@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from pathlib import Path
 
@@ -34,10 +35,15 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def rot(path: Path, seed: int = 1) -> bytes:
-    """Flip a bit of a batch in a segment; what the file was."""
+    """Flip a bit of a batch in a segment; what the file was.
+
+    Which other frames lie between the batches depends on the machine's speed. A node repairs those without a peer.
+    """
     before = path.read_bytes()
-    starts = boundaries(before)
-    position = random.Random(seed).randrange(starts[1], starts[-2])
+    inner_frames = itertools.pairwise(boundaries(before)[1:-1])
+    batch_frames = [range(start, end) for start, end in inner_frames if b"record " in before[start:end]]
+    rng = random.Random(seed)
+    position = rng.choice(rng.choice(batch_frames))
     with path.open("r+b") as file:
         file.seek(position)
         file.write(bytes([before[position] ^ 0x40]))
@@ -99,9 +105,9 @@ async def test_damage_is_shown_until_it_can_be_repaired(volume: InProcessVolume,
     assert f"{path} is missing; put the deleted files back, or restart this node" in results["a2"].error
     (tmp_path / "away").rename(path)
     assert (await run_scrub(volume, "a2"))["a2"].state == "ok"
-    rot(volume.directory("a2") / "00000003.seg")
     others = [node for node in placement.NODES if node != "a2"]
     await volume.stop(*others)
+    rot(volume.directory("a2") / "00000003.seg")
     results = await run_scrub(volume, "a2")
     assert (results["a2"].state, results["a2"].damaged, results["a2"].repaired) == ("damaged", 1, 0)
     assert "start the other nodes: sixfold volume start all" in results["a2"].error
