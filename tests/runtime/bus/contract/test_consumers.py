@@ -198,13 +198,14 @@ async def test_fetch_returns_at_its_deadline_or_with_the_first_record(bus: Bus, 
     async with waiting.member(bus, names("g"), [topic], 1) as consumer:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        assert await consumer.fetch(wait_s=0.4) == {}
-        assert 0.35 <= loop.time() - started_s < 3
-        started_s = loop.time()
-        fetching = asyncio.create_task(consumer.fetch(wait_s=20))
+        fetching = asyncio.create_task(consumer.fetch(wait_s=0.4))
+        await waiting.eventually(fetching.done, "the fetch ends at its deadline", 3)
+        assert fetching.result() == {}
+        assert loop.time() - started_s >= 0.35
+        fetching = asyncio.create_task(consumer.fetch(wait_s=3600))
         await publish_numbers(bus, topic, 0, 1)
-        assert values((await fetching)[TopicPartition(topic, 0)]) == [0]
-        assert loop.time() - started_s < 5
+        await waiting.eventually(fetching.done, "the record ends the fetch", 5)
+        assert values(fetching.result()[TopicPartition(topic, 0)]) == [0]
 
 
 async def test_records_max_limits_a_fetch_and_loses_no_record(bus: Bus, names: naming.Names) -> None:
