@@ -4,7 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Tests wait more than they compute. A file's tests stay in one process, in their order; the longest files come first.
 PROCESSES ?= 3
-PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder
+# After a crash of a process, xdist would run its test again, and CI may not repeat a test of data.
+PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 SEEDS ?= 500
 BATCH ?= 5
 STEPS ?= 60
@@ -23,7 +24,7 @@ FAULTS_S ?= 0
 SCENARIOS ?=
 MATCH ?=
 # Only the command line sets these, so that no variable of the environment leaves tests out.
-SLOW := slow
+SLOW := slow or long
 AREA :=
 FAILURES :=
 PYTHONS ?= 3.11 3.12 3.13 3.14

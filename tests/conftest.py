@@ -78,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     may_take_s: collections.Counter[Path] = collections.Counter()
     for item in items:
         timeout = item.get_closest_marker("timeout")
-        timeout_s = timeout.args[0] if timeout else TIMEOUT_S
+        timeout_s = (timeout.kwargs.get("timeout") or timeout.args[0]) if timeout else TIMEOUT_S
         if item.get_closest_marker("slow"):
             may_take_s[item.path] += timeout_s
         if timeouts.TIMEOUT_FACTOR != 1:
@@ -101,13 +101,15 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, pytest.CollectReport, object]:
     """Lets one process compile a test file, while the others wait for its cached bytecode."""
     if not isinstance(collector, pytest.Module):
         return (yield)
     with collector.path.open() as source:
         fcntl.flock(source, fcntl.LOCK_EX)
-        return (yield)
+        report = yield
+    _fail_skip_in_ci(report)
+    return report
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -141,12 +143,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Where CI=true, a skip is a failure, also one that a library raises."""
     report = yield
+    _fail_skip_in_ci(report)
+    return report
+
+
+def _fail_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
+    """Where CI=true, a skipped test or module is a failure, also if a library has skipped it."""
     if report.skipped and not hasattr(report, "wasxfail") and os.environ.get("CI") == "true":
         report.outcome = "failed"
         report.longrepr = f"expected no skipped test where CI=true, found: {report.longrepr}"
-    return report
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -7,6 +7,7 @@ data that was lost once is a defect, even if the next run loses nothing.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
 import subprocess
@@ -30,7 +31,7 @@ class Repeater:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._failures: dict[str, pytest.TestReport | pytest.CollectReport] = {}
-        self._started_s = 0.0
+        self._file_starts_s: dict[Path, float] = {}
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(
@@ -38,15 +39,16 @@ class Repeater:
     ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         """Runs in the test's process, before the fixtures delete their files."""
         report = yield
-        if call.when == "setup":
-            self._started_s = call.start
+        file_start_s = self._file_starts_s.setdefault(
+            item.path, call.start
+        )  # a module's system may have failed earlier
         if report.failed:
             target = self._log_directory(report.nodeid)
             target.mkdir(parents=True, exist_ok=True)
             sections = [f"--- {title}\n{text}" for title, text in report.sections]
             (target / f"{report.when}.txt").write_text("\n".join([report.longreprtext, *sections]), errors="replace")
             factory: pytest.TempPathFactory = item.config._tmp_path_factory  # type: ignore[attr-defined]
-            _copy_logs(factory.getbasetemp(), target, changed_since_s=self._started_s)
+            _copy_logs(factory.getbasetemp(), target, changed_since_s=file_start_s)
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -81,13 +83,16 @@ class Repeater:
         return True
 
     def _log_directory(self, nodeid: str) -> Path:
-        return self._directory / re.sub(r"[^\w.-]+", "-", nodeid.removeprefix("tests/")).strip("-")[:240]
+        name = re.sub(r"[^\w.-]+", "-", nodeid.removeprefix("tests/"), flags=re.ASCII).strip("-")
+        digest = hashlib.sha256(nodeid.encode()).hexdigest()
+        return self._directory / f"{name[:200]}-{digest[:6]}"
 
 
 def _may_repeat(report: pytest.TestReport | pytest.CollectReport) -> bool:
-    """A report of the collection, or of a process that crashed, has no markers, and is not repeated."""
-    markers = report.keywords if isinstance(report, pytest.TestReport) else {}
-    return "slow" in markers and "integrity" not in markers
+    """A teardown is not repeated, because it may be that of a fixture which only earlier tests have used."""
+    if not isinstance(report, pytest.TestReport) or report.when not in ("setup", "call"):
+        return False
+    return "slow" in report.keywords and "integrity" not in report.keywords
 
 
 def _copy_logs(source: Path, target: Path, *, changed_since_s: float) -> None:

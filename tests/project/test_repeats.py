@@ -13,7 +13,9 @@ from tests.support.checkout import ROOT
 
 pytestmark = pytest.mark.slow
 
-CONFTEST = "from tests.conftest import pytest_addoption, pytest_configure, pytest_runtest_makereport"
+CONFTEST = """
+from tests.conftest import pytest_addoption, pytest_configure, pytest_make_collect_report, pytest_runtest_makereport
+"""
 SAMPLE = """
 import os, pathlib, pytest
 
@@ -41,10 +43,18 @@ def test_quick():
     assert count_runs("quick") > 1
 
 @pytest.mark.slow
-@pytest.mark.integrity
 def test_crash():
     if count_runs("crash") == 1:
         os._exit(1)
+
+@pytest.fixture
+def unclean():
+    yield
+    assert count_runs("teardown") > 1
+
+@pytest.mark.slow
+def test_teardown(unclean):
+    pass
 
 def test_skipped():
     count_runs("skipped")
@@ -70,11 +80,16 @@ def test_an_unstable_test_passes_and_is_listed_with_its_logs(tmp_path: Path) -> 
     assert [path.read_text() for path in Path(logs).rglob("system.log")] == ["what the system logged"]
 
 
-@pytest.mark.parametrize(("name", "runs"), [("broken", 2), ("data", 1), ("quick", 1), ("crash", 1), ("skipped", 1)])
-def test_any_other_failure_fails_the_session(tmp_path: Path, name: str, runs: int) -> None:
-    processes = 1 if name == "crash" else 0
-    assert run_sample(tmp_path, f"--numprocesses={processes}", "-k", f"test_unstable or test_{name}") == 1
-    assert len((tmp_path / name).read_text()) == runs
+@pytest.mark.parametrize("name", ["broken", "data", "quick", "crash", "teardown", "skipped"])
+def test_any_other_failure_fails_the_session(tmp_path: Path, name: str) -> None:
+    options = ["--numprocesses=1", "--max-worker-restart=0"] if name == "crash" else []
+    assert run_sample(tmp_path, *options, "-k", f"test_unstable or test_{name}") == 1
+    assert len((tmp_path / name).read_text()) == (2 if name == "broken" else 1)
+
+
+def test_a_skipped_module_fails_the_session(tmp_path: Path) -> None:
+    (tmp_path / "test_other.py").write_text("raise __import__('unittest').SkipTest")
+    assert run_sample(tmp_path, "-k", "test_unstable") == pytest.ExitCode.INTERRUPTED
 
 
 def test_a_session_that_stopped_early_does_not_pass(tmp_path: Path) -> None:
