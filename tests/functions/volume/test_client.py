@@ -251,7 +251,8 @@ async def test_a_backup_that_stopped_reporting_is_shown_before_records_are_delet
     just_now = await volume.status()
     assert [(backup.url, backup.last_lsn) for backup in just_now.backups] == [("file:///old", 3), ("s3://bucket/x", 8)]
     assert "no report" not in render_status(just_now)
-    assert render_status(await volume.status(5 * 3600)).count("no report for 5 h") == 2
+    async with volume.client(ahead_s=5 * 3600) as later_client:
+        assert render_status(await later_client.status()).count("no report for 5 h") == 2
 
 
 async def test_disks_that_are_nearly_full_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
