@@ -149,11 +149,11 @@ class InProcessVolume:
         async with self.client() as client:
             return (await client.read(first_lsn, 1_000, node=node, timeout_s=HANG_TIMEOUT_S)).payloads
 
-    async def status(self) -> VolumeState:
+    async def status(self, ahead_s: float = 0.0) -> VolumeState:
         """The first state for which all running nodes have responded in time."""
 
         async def read_complete_state() -> VolumeState | None:
-            async with self.client() as client:
+            async with self.client(ahead_s) as client:
                 state = await client.status()
             running_names = {name for name, (_, task) in self._running.items() if not task.done()}
             is_complete = all(node.state != "down" for node in state.nodes if node.node in running_names)
