@@ -46,7 +46,7 @@ def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     tools, clone = directory / "bin", directory / "clone"
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
-        *(clone / name for name in ("tests/kafka/containers", "build/debian/venv/bin/uv")),
+        *(clone / name for name in ("tests/kafka/containers", "tests/kafka/local", "build/debian/venv/bin/uv")),
     ):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(TOOL)
@@ -71,8 +71,8 @@ def test_all_stages_but_the_long_one_run_by_default(tmp_path: Path) -> None:
     assert (run.code, run.table) == (0, PASSED)
     assert re.search(r"^long +not run", run.output, re.MULTILINE)
     assert {"make demo (fetched programs)", "make test (fetched programs)"} <= set(run.calls)
-    simulations = [call.partition(" SEEDS=500 ")[0] for call in run.calls if call.startswith("make simulate")]
-    models = ("worker", "event_time", "workflows", "failover")
+    simulations = [call.partition(" SEEDS=")[0] for call in run.calls if call.startswith("make simulate")]
+    models = ("worker", "event_time", "failover", "workflows")
     assert simulations == [*(f"make simulate-worker MODEL={model}" for model in models), "make simulate"]
 
 
