@@ -24,6 +24,11 @@ def test_a_seed_gives_the_same_history_twice(seed: int) -> None:
     assert runner.simulate("workflows", seed) == runner.simulate("workflows", seed)
 
 
+@pytest.mark.parametrize("seed", [141, 361], ids=["crashes that multiply", "a timeout after a failed group"])
+def test_a_seed_that_once_failed_passes(seed: int) -> None:
+    runner.simulate("workflows", seed)
+
+
 @pytest.mark.long
 @pytest.mark.kafka
 async def test_a_run_on_kafka_gives_the_results_of_plain_asyncio(kafka_bootstrap: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+import sys
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -22,6 +23,9 @@ from sixfold.workflows.operations import Operations
 from sixfold.workflows.run import Again, Run, call_body
 
 _CANCEL_ROUNDS_MAX = 100
+HAS_TIMEOUT_BUG = sys.version_info < (3, 11, 3)
+"""Whether `asyncio.timeout` raises CancelledError in a task that was cancelled before, as a failed task group cancels
+its parent (CPython's gh-102780). Debian 12 has such a Python."""
 
 
 class Execution:
@@ -215,10 +219,7 @@ class Execution:
     def _read_outcome(self, main: asyncio.Task[Any]) -> Outcome:
         if main.cancelled():
             if not self._is_cancel_requested:
-                raise StuckError(
-                    "CancelledError left the body, but the run was not cancelled; catch it where the body awaits a task "
-                    "that it has cancelled"
-                )
+                raise _unexpected_cancellation_error()
             return Outcome("cancelled")
         error = main.exception()
         if error is None:
@@ -290,3 +291,10 @@ def _describe_command(command: Command | None) -> str:
     if command is None:
         return "nothing more"
     return " ".join(filter(None, (command.kind.replace("_", " "), command.name, command.run_id)))
+
+
+def _unexpected_cancellation_error() -> StuckError:
+    cure = "catch it where the body awaits a task that it has cancelled"
+    if HAS_TIMEOUT_BUG:
+        cure += ", or upgrade to Python 3.11.3, if it comes from an `asyncio.timeout` that follows a failed task group"
+    return StuckError(f"CancelledError left the body, but the run was not cancelled; {cure}")

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, NoReturn, Protocol
 
 from sixfold import PermanentError, StepError
+from sixfold.workflows.execution import HAS_TIMEOUT_BUG
 
 SIGNALS = ("red", "green", "blue")
 STEP_KINDS = ("succeeds",) * 16 + ("flaky",) * 4 + ("declined", "broken", "exhausted", "hangs")
@@ -243,8 +244,16 @@ class Branch:
             await self.execute(f"{path}.2", compensation)
 
     async def _timeout(self, path: str, node: Node) -> None:
-        async with asyncio.timeout(node.ticks * self._host.tick_s):
-            await self.execute(f"{path}.0", node.children[0])
+        task = asyncio.current_task()
+        assert task is not None
+        earlier_cancellations = task.cancelling()
+        try:
+            async with asyncio.timeout(node.ticks * self._host.tick_s) as timeout:
+                await self.execute(f"{path}.0", node.children[0])
+        except asyncio.CancelledError:
+            if HAS_TIMEOUT_BUG and timeout.expired() and task.cancelling() <= earlier_cancellations:
+                raise TimeoutError from None  # as later versions do; otherwise the run would be stuck
+            raise
 
     async def _wait_for(self, path: str, node: Node) -> int:
         (task,) = self._fork(path, node, asyncio.create_task)

@@ -17,6 +17,7 @@ from sixfold.worker.settings import WorkerSettings
 BUSY_TICKS = 30
 """Cancellations and interruptions happen before this time. Signals go on until the run has ended."""
 PREDICTED_TICKS = 80
+CRASH_OFFSET_MAX = 300
 
 InterruptionKind = Literal["restart", "kill", "second worker", "changed code", "bug"]
 
@@ -27,6 +28,21 @@ class Interruption(NamedTuple):
     kind: InterruptionKind
     pause_ticks: float
     ticks: float
+
+
+class FiniteFaults(Faults):
+    """Draws no crash for late records.
+
+    After a crash, a worker writes a record for each running step and each stuck run, and each of these can cause a
+    crash too. With enough of them, the crashes would multiply without end.
+    """
+
+    def draw(self, kind: str, *position: object) -> random.Random | None:
+        offset = position[-1]
+        assert isinstance(offset, int)
+        if kind.startswith("crash") and offset > CRASH_OFFSET_MAX:
+            return None
+        return super().draw(kind, *position)
 
 
 class Script(NamedTuple):
@@ -63,7 +79,7 @@ def draw_scenario(seed: int, tick_s: float, is_punctual: bool) -> Scenario:
         scripts=[_draw_script(rng, f"run{number}", tick_s, is_punctual) for number in range(rng.randint(1, 3))],
         is_punctual=is_punctual,
         interruptions=[_draw_interruption(rng, is_punctual) for _ in range(rng.randint(0, 4))],
-        faults=Faults(seed=seed, slow_s=0.05, **shares),
+        faults=FiniteFaults(seed=seed, slow_s=0.05, **shares),
         partitions=rng.randint(1, 2),
         concurrency=100 if is_punctual else rng.choice([1, 2, 100, 100]),
         settings=dataclasses.replace(

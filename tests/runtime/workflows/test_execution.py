@@ -20,6 +20,7 @@ from tests.support.workflow_driver import START_MS, Approved, Driver, Order
 from sixfold import ChildError, PermanentError, Run, StepError, workflow
 from sixfold.errors import UsageError
 from sixfold.workflows import determinism, history, loop
+from sixfold.workflows.execution import HAS_TIMEOUT_BUG
 from sixfold.workflows.failures import StuckError, TooManySignalsError
 from sixfold.workflows.history import Entry, Failure
 
@@ -307,6 +308,25 @@ def test_expected_errors_fail_a_run_and_bugs_make_it_stuck(error: BaseException,
     else:
         with pytest.raises(StuckError, match=problem):
             driver.start()
+
+
+def test_a_timeout_after_a_failed_task_group_fails_the_run_or_names_the_bug_of_python() -> None:
+    async def decline() -> None:
+        raise DECLINED
+
+    @drive
+    async def driver(order: Order, run: Run) -> None:
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(decline())
+        async with asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+    if HAS_TIMEOUT_BUG:
+        with pytest.raises(StuckError, match=r"upgrade to Python 3\.11\.3"):
+            driver.start()
+    else:
+        assert driver.start() == ["end failed"]
 
 
 async def divide() -> float:
