@@ -62,6 +62,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(repeats.InternalErrorGuard())
     if directory := config.getoption("repeat_failed"):
         config.pluginmanager.register(repeats.Repeater(directory.resolve()))
 

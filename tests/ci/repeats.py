@@ -12,6 +12,7 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 
@@ -23,6 +24,20 @@ REPEATS_MAX = 5
 """More failures than this are no accident, and repeating them would only delay the result."""
 LOG_BYTES_MAX = 1_000_000
 """The end of each log file is kept."""
+
+
+class InternalErrorGuard:
+    """Fails the session after an error in a plugin. xdist only prints it, and loses the result of the running test."""
+
+    def __init__(self) -> None:
+        self._has_error = False
+
+    def pytest_internalerror(self) -> None:
+        self._has_error = True
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self._has_error:
+            session.exitstatus = pytest.ExitCode.INTERNAL_ERROR
 
 
 class Repeater:
@@ -65,18 +80,22 @@ class Repeater:
         is_complete = not session.shouldfail and not session.shouldstop
         if is_worker or not is_complete or session.exitstatus != pytest.ExitCode.TESTS_FAILED:
             return
-        if not 0 < len(self._failures) <= REPEATS_MAX:
+        if len(self._failures) > REPEATS_MAX:
+            _print(f"No test is repeated, because more than {REPEATS_MAX} have failed.")
             return
-        passed = [_may_repeat(report) and self._repeat(session, name) for name, report in self._failures.items()]
-        if all(passed):
+        passed = [self._repeat(session, report) for report in self._failures.values()]
+        if passed and all(passed):
+            _print(f"The session passes, because its failed tests are unstable; see {self._directory / UNSTABLE_FILE}.")
             session.exitstatus = pytest.ExitCode.OK
 
-    def _repeat(self, session: pytest.Session, nodeid: str) -> bool:
-        """Runs a test in a new process. Returns whether it passed."""
-        sys.stdout.write(f"\nRepeating {nodeid}\n")
-        sys.stdout.flush()
-        result = subprocess.run([sys.executable, "-m", "pytest", nodeid], cwd=session.config.rootpath, check=False)
-        if result.returncode != pytest.ExitCode.OK:
+    def _repeat(self, session: pytest.Session, report: pytest.TestReport | pytest.CollectReport) -> bool:
+        """Runs a failed test again, if that is allowed. Returns whether it passed."""
+        nodeid = report.nodeid
+        if not _may_repeat(report):
+            _print(f"Not repeating {nodeid}: only the setup or call of a slow test without the marker integrity is.")
+            return False
+        _print(f"Repeating {nodeid}")
+        if not _run_alone(nodeid, session.config.rootpath):
             return False
         with (self._directory / UNSTABLE_FILE).open("a") as file:
             file.write(f"{nodeid}\t{self._log_directory(nodeid)}\n")
@@ -86,6 +105,24 @@ class Repeater:
         name = re.sub(r"[^\w.-]+", "-", nodeid.removeprefix("tests/"), flags=re.ASCII).strip("-")
         digest = hashlib.sha256(nodeid.encode()).hexdigest()
         return self._directory / f"{name[:200]}-{digest[:6]}"
+
+
+def _print(line: str) -> None:
+    sys.stdout.write(f"\n{line}\n")
+    sys.stdout.flush()
+
+
+def _run_alone(nodeid: str, directory: Path) -> bool:
+    """Runs a test in a new process. Returns whether it passed; a skip or an expected failure does not count."""
+    with tempfile.TemporaryDirectory() as temporary:
+        results = Path(temporary, "results.xml")
+        command = [sys.executable, "-m", "pytest", f"--junit-xml={results}", nodeid]
+        process = subprocess.Popen(command, cwd=directory)
+        try:
+            process.wait()
+        finally:
+            process.wait()  # after Ctrl-C, which it gets too, it stops the systems of its test
+        return process.returncode == pytest.ExitCode.OK and 'skipped="0"' in results.read_text()
 
 
 def _may_repeat(report: pytest.TestReport | pytest.CollectReport) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import functools
 import re
 from collections.abc import Callable, Iterator
@@ -97,6 +98,11 @@ async def test_the_factor_applies_to_both_ways_to_wait(monkeypatch: pytest.Monke
         await waiting.eventually(list, "a result", 0.001, every_s=0.001)
     with pytest.raises(AssertionError, match=r"not in 0\.002 s: a result; last result: \[\]"):
         waiting.eventually_sync(list, "a result", 0.001, every_s=0.001)
+
+
+async def test_a_wait_for_a_value_reports_the_value_that_it_found() -> None:
+    with pytest.raises(AssertionError, match="it is 42; last result: 41"):
+        await waiting.wait_until_equal(lambda: asyncio.sleep(0, 41), 42, 0.001)
 
 
 def test_the_factor_does_not_apply_to_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:

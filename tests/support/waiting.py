@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import inspect
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -75,12 +76,24 @@ def _deadline_error(description: str, deadline_s: float, result: object) -> Asse
 async def wait_until_equal(
     read: Callable[[], Awaitable[object]], expected: object, deadline_s: float = DEADLINE_S
 ) -> None:
-    """Wait until `read` returns `expected`."""
+    """Waits until `read` returns `expected`. Fails with the last value after the deadline."""
 
-    async def equal() -> bool:
-        return await read() == expected
+    async def compare() -> _Comparison:
+        return _Comparison(await read(), expected)
 
-    await eventually(equal, f"it is {expected!r}", deadline_s)
+    await eventually(compare, f"it is {expected!r}", deadline_s)
+
+
+@dataclasses.dataclass
+class _Comparison:
+    actual: object
+    expected: object
+
+    def __bool__(self) -> bool:
+        return self.actual == self.expected
+
+    def __repr__(self) -> str:
+        return repr(self.actual)
 
 
 async def collect(consumer: Consumer, count: int, deadline_s: float = DEADLINE_S) -> list[Record]:
