@@ -73,7 +73,7 @@ test-quick: $(TEST_STAMP) ## Only the quick tests
 
 # Most slow tests run whole systems or brokers. More than two at a time starve each other.
 test-slow: $(STAMP) ## Run the slow and long tests of one area (AREA=mysql; see CONTRIBUTING.md), or of all
-	$(PYTEST) --numprocesses 2 -m "$(SLOW)" $(if $(AREA),--area $(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
+	$(PYTEST) --numprocesses 2 -m "$(SLOW)" $(if $(AREA),--area=$(AREA)) $(if $(FAILURES),--repeat-failed="$(FAILURES)")
 
 test-core: $(TEST_STAMP) ## Only the framework's quick tests on the embedded log, the bare wheel and the tutorial
 	$(PYTEST) -m "not containers and not slow and not kafka" tests/events tests/runtime

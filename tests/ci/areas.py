@@ -1,4 +1,4 @@
-"""The areas of the test suite. `pytest --area mysql` runs the tests of one."""
+"""The areas of the test suite. `pytest --area=mysql` runs the tests of one."""
 
 from __future__ import annotations
 
