@@ -5,8 +5,10 @@ from __future__ import annotations
 import importlib
 import os
 import re
+import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
@@ -126,6 +128,15 @@ def test_each_pattern_of_an_area_selects_tests() -> None:
     for area, patterns in areas.PATTERNS.items():
         for pattern in patterns.split():
             assert area in {areas.find_area(path) for path in areas.TESTS.glob(pattern)}, pattern
+
+
+@pytest.mark.slow
+def test_the_command_of_an_area_that_has_the_name_of_a_directory_is_accepted() -> None:
+    """pytest looks for its plugins in each argument that is a path."""
+    command = ["make", "--dry-run", "test-slow", "AREA=runtime"]
+    lines = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
+    _, *arguments = shlex.split(next(line for line in lines if "--area" in line))
+    subprocess.run([sys.executable, *arguments, "--markers"], cwd=ROOT, check=True)
 
 
 def test_contributing_lists_each_area_with_its_tests() -> None:
