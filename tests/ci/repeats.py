@@ -122,7 +122,7 @@ def _run_alone(nodeid: str, directory: Path) -> bool:
             process.wait()
         finally:
             process.wait()  # after Ctrl-C, which it gets too, it stops the systems of its test
-        return process.returncode == pytest.ExitCode.OK and 'skipped="0"' in results.read_text()
+        return process.returncode == pytest.ExitCode.OK and 'skipped="0" tests="1"' in results.read_text()
 
 
 def _may_repeat(report: pytest.TestReport | pytest.CollectReport) -> bool:

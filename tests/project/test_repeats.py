@@ -61,6 +61,11 @@ def test_excused():
     assert count_runs("excused") > 1
     pytest.xfail()
 
+@pytest.mark.slow
+def test_exit():
+    assert count_runs("exit") > 1
+    pytest.exit("stop", returncode=0)
+
 def test_skipped():
     count_runs("skipped")
     raise __import__("unittest").SkipTest
@@ -85,11 +90,11 @@ def test_an_unstable_test_passes_and_is_listed_with_its_logs(tmp_path: Path) -> 
     assert [path.read_text() for path in Path(logs).rglob("system.log")] == ["what the system logged"]
 
 
-@pytest.mark.parametrize("name", ["broken", "data", "quick", "crash", "teardown", "excused", "skipped"])
+@pytest.mark.parametrize("name", ["broken", "data", "quick", "crash", "teardown", "excused", "exit", "skipped"])
 def test_any_other_failure_fails_the_session(tmp_path: Path, name: str) -> None:
     options = ["--numprocesses=1", "--max-worker-restart=0"] if name == "crash" else []
     assert run_sample(tmp_path, *options, "-k", f"test_unstable or test_{name}") == 1
-    assert len((tmp_path / name).read_text()) == (2 if name in ("broken", "excused") else 1)
+    assert len((tmp_path / name).read_text()) == (2 if name in ("broken", "excused", "exit") else 1)
 
 
 def test_a_failure_whose_logs_cannot_be_written_fails_the_session(tmp_path: Path) -> None:
