@@ -271,7 +271,7 @@ class Load:
         """Return once more went in and came out everywhere: nobody is stuck."""
         lists: dict[str, list[Any]] = {"publishing": self.numbers, "the volume": self.appended, **self.outputs}
         for name, entries in lists.items():
-            goal = len(entries) + 5
+            goal = len(entries) + 20
             await waiting.eventually(lambda: len(entries) >= goal, f"{name} goes on", MOVED_S)  # noqa: B023 - awaited here
 
 
