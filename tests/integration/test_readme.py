@@ -17,6 +17,7 @@ from tests.conftest import missing
 from tests.runtime.cli.commands import read_until
 from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
+from tests.support.waiting import eventually_sync
 
 PAGES = [
     Page(ROOT / name)
@@ -96,6 +97,14 @@ class Reader:
         assert result.returncode == 0, f"{block}\n{result.stdout}\n{result.stderr}"
         return result.stdout
 
+    def wait_for_backup(self) -> None:
+        """Waits for the first records in the volume's backup, as the text says."""
+
+        def has_records() -> bool:
+            return any(backup["last_lsn"] for backup in json.loads(self.run("sixfold volume backups --json")))
+
+        eventually_sync(has_records, "the backup has records")
+
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
@@ -124,6 +133,8 @@ def test_a_reader_who_types_what_the_documentation_shows_sees_it_work(reader: Re
         elif block.text.strip() in RUNNING:
             reader.start(block.text.strip())
         elif block.kind == "bash" and not block.text.startswith("make "):
+            if "sixfold volume verify" in block.text:
+                reader.wait_for_backup()
             output += reader.run(block.text)
     assert len(reader.started) == len(RUNNING)
     at = 0

@@ -46,6 +46,17 @@ def list_volumes(store: Store) -> list[str]:
     return sorted({match.group(1) for match in matches if match})
 
 
+def describe_missing_backup(store: Store, volume: str) -> str:
+    """Returns why `store` has no records of `volume`."""
+    volumes = list_volumes(store)
+    if volume in volumes:
+        return (
+            f"the backup of volume {volume} in {store.url} has no records yet; try again when "
+            "`sixfold volume backups` shows their LSN"
+        )
+    return f"{store.url} has no backup of volume {volume}; existing backups: {', '.join(volumes) or 'none'}"
+
+
 def parse_marker_lsn(name: str, prefix: str) -> int:
     """Parses an object name that consists of `prefix` and a 20-digit LSN. Returns the LSN; 0 for any other name."""
     match = re.fullmatch(rf"{prefix}(\d{{20}})", name)

@@ -30,8 +30,8 @@ from sixfold_functions.volume.backup import chain, keys, restore_plan, snapshots
 from sixfold_functions.volume.backup.archive import (
     CLONES,
     Archive,
+    describe_missing_backup,
     list_clones,
-    list_volumes,
     register_clone,
 )
 from sixfold_functions.volume.backup.chain import BackupBatch
@@ -263,10 +263,7 @@ def choose_time(archive: Archive, at_ms: int | None, *, or_earlier: bool = False
             at_ms = min(at_ms, archive.latest_ms)
     latest_ms = archive.latest_ms
     if not archive.stored and not archive.timelines:
-        existing_volumes = ", ".join(list_volumes(archive.root_store)) or "none"
-        raise RestoreError(
-            f"{archive.url} has no backup of volume {archive.volume}; existing backups: {existing_volumes}"
-        )
+        raise RestoreError(describe_missing_backup(archive.root_store, archive.volume))
     if at_ms is None or (or_earlier and at_ms > latest_ms):
         if _has_gap(archive):
             raise RestoreError(

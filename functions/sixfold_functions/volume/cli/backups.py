@@ -83,9 +83,7 @@ def _list_backups(url: str, name: str | None) -> list[BackupSummary]:
     store = object_store.open_store(url)
     volume_names = archive.list_volumes(store)
     if name is not None and name not in volume_names:
-        raise archive.BackupError(
-            f"{store.url} has no backup of volume {name}; existing backups: {', '.join(volume_names) or 'none'}"
-        )
+        raise archive.BackupError(archive.describe_missing_backup(store, name))
     return [
         _summarize_backup(archive.Archive(store, volume), now_ms) for volume in volume_names if name in (None, volume)
     ]
@@ -159,8 +157,7 @@ async def _verify(ctx: typer.Context, url: str, volume: str, *, deep: bool) -> b
     backup = archive.Archive(object_store.open_store(url), volume)
     report = await asyncio.to_thread(backup_verify.verify, backup)
     if not report.objects:
-        volume_names = ", ".join(archive.list_volumes(backup.root_store)) or "none"
-        raise archive.BackupError(f"{backup.url} has no backup of volume {volume}; existing backups: {volume_names}")
+        raise archive.BackupError(archive.describe_missing_backup(backup.root_store, volume))
     if not deep:
         return report
     async with base.process(ctx) as process:

@@ -409,6 +409,14 @@ def test_a_clone_with_many_segments_starts_from_its_newest_checkpoint(past: Arch
         node.close()
 
 
+def test_a_backup_without_records_is_not_called_missing() -> None:
+    source = Archive(MemoryStore(), "default")
+    source.refresh()
+    source.store_idle_marker(IdleMarker(START_MS, 0))
+    with pytest.raises(building.RestoreError, match=r"backup of volume default in .* has no records yet"):
+        building.choose_time(source, None)
+
+
 @pytest.mark.parametrize("number", [1, 2], ids=["in the middle", "the newest"])
 def test_a_backup_with_missing_objects_is_restored_only_to_an_explicit_time(number: int) -> None:
     store = MemoryStore()
