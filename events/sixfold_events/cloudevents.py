@@ -213,6 +213,11 @@ def parse_attributes(headers: Iterable[Header], timestamp_ms: int = 0, value: by
     )
 
 
+def is_structured(value: bytes | None, headers: Iterable[Header]) -> bool:
+    """Whether a record's value is a whole CloudEvent in JSON, as its content type says."""
+    return value is not None and _try_parse_structured(value, headers) is not None
+
+
 def _try_parse_structured(value: bytes, headers: Iterable[Header]) -> StructuredEvent | None:
     try:
         return parse_structured(value, headers)

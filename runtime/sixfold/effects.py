@@ -14,6 +14,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import encryption, key_by, origin, publisher, request_reply, topics
+from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -67,7 +68,7 @@ class Effects(msgspec.Struct, eq=False):
     def attributes(self) -> cloudevents.Attributes:
         """The record's CloudEvents attributes, parsed at first use."""
         if self._attributes is None:
-            record = self.record
+            record = binding.verify(self.record) if self.function.raw_topics else self.record
             self._attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
         return self._attributes
 
@@ -154,7 +155,8 @@ class Effects(msgspec.Struct, eq=False):
         if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
             reply = self._encode(self.reply, _REPLY_INDEX, clocks.next_time_us(clock))
             key = self.event_id.encode()
-            records.append(msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition))
+            reply = msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition)
+            records.append(binding.rebind(reply))
         return records
 
     def encode_writes(self) -> State:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from sixfold import errors, origin
+from sixfold.bus import binding
 from sixfold.bus.base import Header, NewRecord, Record
 from sixfold.bus.partitioner import select_partition
 from sixfold.functions import ALL, AnyFunction, Function, FunctionDefinitionError, Retry
@@ -106,9 +107,8 @@ def _copy_headers(record: Record, cls: type[Event]) -> list[Header]:
     if not dict(record.headers).get("ce_type"):
         added["ce_type"] = cls.__event__.type.encode()
     if cloudevents.get_identity(record.headers, record.value) is None:
-        # The timestamp distinguishes the records of a topic that was deleted and created again.
-        added["ce_id"] = f"{record.topic}-{record.partition}-{record.offset}-{record.timestamp_ms}".encode()
-    replaced = {origin.HEADER, *added}
+        added["ce_id"] = binding.format_position_id(record).encode()
+    replaced = {origin.HEADER, binding.HEADER, *added}
     original = [(name, value) for name, value in record.headers if name not in replaced]
     return [*original, *added.items()]
 

@@ -13,6 +13,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold import origin as origins
+from sixfold.bus import binding
 from sixfold.bus.base import Bus, NewRecord, Position, TopicSpec
 from sixfold.schema_registry import announcements
 from sixfold.telemetry import tracing
@@ -27,7 +28,16 @@ if TYPE_CHECKING:
 
 Headers = Mapping[str, str | bytes]
 """Record headers that a user adds to an event, for example a tenant or a priority."""
-_RESERVED = ("content-type", "traceparent", "tracestate", avro.HEADER, origins.HEADER, origins.TIME_HEADER)
+_RESERVED = (
+    "content-type",
+    "traceparent",
+    "tracestate",
+    avro.HEADER,
+    origins.HEADER,
+    origins.TIME_HEADER,
+    binding.HEADER,
+    binding.TYPE_HINT_HEADER,
+)
 
 
 class RecordEncoder:
@@ -35,7 +45,7 @@ class RecordEncoder:
 
     The constant headers are encoded once. Only the time and the event id are new for each record. Ids count up from a
     random number, so do not use one instance in two processes. Times are in milliseconds, so these events have no exact
-    order across topics.
+    order across topics. The records have no binding (`bus/binding.py`), so use it only for private topics.
     """
 
     def __init__(
@@ -89,14 +99,14 @@ def to_record(
     without it, the schema's fingerprint is written. Raises UsageError if `headers` contain a reserved name.
     """
     message = cloudevents.encode(event, attributes, schema_prefix)
-    return NewRecord(
-        topic or message.topic,
-        message.value,
-        message.key,
-        [*message.headers, *encode_headers(headers)] if headers else message.headers,
-        partition,
-        message.timestamp_ms,
-    )
+    topic = topic or message.topic
+    record_headers = [
+        *message.headers,
+        binding.create_header(topic, message.key, message.value, attributes.id.encode()),
+    ]
+    if headers:
+        record_headers += encode_headers(headers)
+    return NewRecord(topic, message.value, message.key, record_headers, partition, message.timestamp_ms)
 
 
 def encode_headers(headers: Headers) -> list[cloudevents.Header]:

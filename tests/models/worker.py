@@ -18,7 +18,7 @@ from tests.models.runner import EMBEDDED
 from tests.models.worker_mutations import MUTATIONS as MUTATIONS
 
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function, publisher
-from sixfold.bus import NewRecord, Record, TopicSpec
+from sixfold.bus import NewRecord, Record, TopicSpec, binding
 from sixfold.bus.partitioner import select_partition
 from sixfold.functions import AnyFunction, Delivery, Ordering
 from sixfold.state import timers
@@ -415,7 +415,7 @@ class Run:
         value = b"\xff" if step.error == "broken" else record.value
         key = None if step.record_key is None else step.record_key.encode()
         partition = find_partition(step.key, self.program.partitions)
-        return NewRecord(record.topic, value, key, record.headers, partition, record.timestamp_ms)
+        return binding.rebind(NewRecord(record.topic, value, key, record.headers, partition, record.timestamp_ms))
 
     async def _read_results(self, harness: Harness) -> Results:
         results = Results()

@@ -26,7 +26,7 @@ from sixfold import (
     topic_plan,
     topics,
 )
-from sixfold.bus import open_bus
+from sixfold.bus import binding, open_bus
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.cli import user_code
@@ -182,7 +182,7 @@ async def test_a_copy_is_the_same_event_under_the_new_key(field: str, key: bytes
         [original] = await harness.records("mixed")
     [(event, ctx)] = calls
     assert (event, ctx.record.key) == (Mixed(), key)
-    assert set(original.headers) <= set(ctx.record.headers)
+    assert set(binding.remove(original.headers)) <= set(ctx.record.headers)
 
 
 async def test_a_shared_topic_delivers_each_event_once_and_copies_stay_encrypted() -> None:

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.bus import validation
+from sixfold.bus import binding, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event
@@ -128,7 +128,7 @@ def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event
     if record.value is None:
         return True
     try:
-        apply(registry.decode(record.value, record.headers))
+        apply(binding.decode(registry, record))
     except (DecodeError, ValueError) as error:
         structlog.get_logger().error(
             "skipped an invalid record of a compacted topic",

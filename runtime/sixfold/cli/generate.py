@@ -22,6 +22,7 @@ import yaml
 from rich.markup import escape
 
 from sixfold import encryption
+from sixfold.bus import binding
 from sixfold.catalog import Catalog
 from sixfold.cli import base, output, schema, topics, user_code
 from sixfold.cli.command import Result, Verbatim, command
@@ -212,7 +213,7 @@ async def _generate_source(ctx: typer.Context, topic: str, settings: RegistrySet
         await topics.list_partitions(event_bus, topic, advice=advice)
         search = TopicSearch(process, (await event_bus.topics([topic]))[topic], Query(), Budget(process.clock))
         await search.plan()
-        for record in [record async for record in search.stream(SAMPLES_MAX)]:
+        for record in [binding.verify(record) async for record in search.stream(SAMPLES_MAX)]:
             if record.value is None:
                 continue
             await schema.load_record_schema(process, record)

@@ -20,6 +20,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from sixfold import bus
+from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
 from sixfold_events import DecodeError, cloudevents, models
 from sixfold_events.errors import EventDataError
@@ -34,6 +35,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
     If the record's value cannot be decoded, the result has the raw value in the field `data_base64` and the reason in
     the extension `decodeerror`. Source: CloudEvents JSON Format 1.0.2.
     """
+    record = binding.verify(record)
     attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
     cloud_event: dict[str, Any] = {
         "specversion": "1.0",

@@ -22,6 +22,7 @@ from rich.table import Table
 
 from sixfold import bus, encryption, publisher
 from sixfold import clock as clocks
+from sixfold.bus import binding
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.devtools.samples import build_sample
@@ -281,9 +282,10 @@ async def _repeat(record: bus.NewRecord, count: int) -> AsyncIterator[RecordChun
 def _copy_with_new_id(record: bus.NewRecord) -> bus.NewRecord:
     event_id = uuid.uuid4().hex.encode()
     headers = [(name, event_id if name in ("ce_id", "ce_correlationid") else value) for name, value in record.headers]
-    return bus.NewRecord(
+    copy = bus.NewRecord(
         topic=record.topic, value=record.value, key=record.key, headers=headers, timestamp_ms=record.timestamp_ms
     )
+    return binding.rebind(copy)
 
 
 class _PublishTracker:

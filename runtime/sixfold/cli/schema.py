@@ -14,6 +14,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from sixfold import bus, errors
+from sixfold.bus import binding
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command, styled
@@ -118,7 +119,7 @@ async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.Sc
 async def load_record_schema(process: Process, record: bus.Record) -> None:
     """Loads the schema that is needed to show `record`. If this fails, the record is shown raw."""
     if record.value is not None:
-        value, headers = record.value, record.headers
+        value, headers = record.value, binding.verify(record).headers
         with contextlib.suppress(DecodeError, errors.TemporaryError):
             await resolver.decode_with_lookup(
                 process, lambda: process.registry.decode_any(value, headers, record.topic)

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from sixfold import errors
-from sixfold.bus import reader
+from sixfold.bus import binding, reader
 from sixfold.bus.base import BusRejectedError, Header, Offsets, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.cli import output
 from sixfold.dashboard.blocks import Chart, Code, Link, Table, Time, link, shorten
@@ -88,6 +88,7 @@ async def read_newest(process: Process, partitions: Sequence[TopicPartition], co
 
 async def record_to_json(process: Process, record: Record) -> dict[str, Any]:
     """Returns a record as `sixfold tail --json` prints it. Encrypted fields stay encrypted."""
+    record = binding.verify(record)
     if (value := record.value) is not None:
         with contextlib.suppress(DecodeError, errors.TemporaryError):
             await resolver.decode_with_lookup(

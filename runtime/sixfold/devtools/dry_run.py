@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from sixfold import encryption, errors
+from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
 from sixfold.context import BatchContext, Context
 from sixfold.effects import BatchEffects, Effects, ScheduledEvent
@@ -124,6 +125,8 @@ class DryRun:
         """
         resources = await self._process.resources.get(FunctionResources)
         await resources.open([self.function], settings.DEFAULT.open_s)
+        if not self.function.raw_topics:
+            records = [binding.verify(record) for record in records]
         if self.function.batch is not None:
             return await self._call_batch(records, events)
         results = []
@@ -354,7 +357,7 @@ def _to_cloudevent(event: Event | Tombstone, record: NewRecord) -> dict[str, Any
     headers = {
         name.removeprefix("ce_"): (value or b"").decode(errors="backslashreplace")
         for name, value in record.headers
-        if name != "content-type"
+        if name not in ("content-type", binding.HEADER)
     }
     key = {} if record.key is None else {"partitionkey": record.key.decode(errors="replace")}
     return {**headers, **key, "datacontenttype": "application/json", "topic": record.topic, "data": to_json(event)}

@@ -18,7 +18,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
-from sixfold.bus import partitioner
+from sixfold.bus import binding, partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 from sixfold.devtools import dry_run
 from sixfold.functions import AnyFunction
@@ -227,7 +227,7 @@ def _to_invocation(
 def _with_id(function: AnyFunction, cause: str, index: int, output: NewRecord) -> NewRecord:
     identifier = cloudevents.derive_event_id(function.name, cause, index).encode()
     headers = [(name, identifier if name == "ce_id" else value) for name, value in output.headers]
-    return msgspec.structs.replace(output, headers=headers)
+    return binding.rebind(msgspec.structs.replace(output, headers=headers))
 
 
 def encode_input(event: Event, attributes: cloudevents.Attributes) -> NewRecord:
@@ -249,7 +249,7 @@ async def _to_record(
     if process.bus is not None and key is not None:
         spec = (await process.bus.topics([topic])).get(topic)
         partition = partitioner.select_partition(key, spec.partitions) if spec is not None else 0
-    return Record(topic, partition, -1, attributes.time_ms, key, message.value, list(message.headers))
+    return Record(topic, partition, -1, attributes.time_ms, key, message.value, binding.remove(message.headers))
 
 
 @contextlib.asynccontextmanager

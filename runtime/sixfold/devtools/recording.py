@@ -21,7 +21,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import base, reader
+from sixfold.bus import base, binding, reader
 from sixfold.bus.base import Bus, State, TopicPartition
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -337,12 +337,12 @@ async def take_consistent_snapshot(
 
 def is_output(record: base.Record, function: str) -> bool:
     """Whether `function` emitted `record`."""
-    return dict(record.headers).get("ce_source") == f"/functions/{function}".encode()
+    return dict(binding.verify(record).headers).get("ce_source") == f"/functions/{function}".encode()
 
 
 def get_event_id(record: base.Record) -> str:
     """Returns the event id of `record`, or `TOPIC-PARTITION-OFFSET` if it has none."""
-    event_id = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value).id
+    event_id = cloudevents.parse_attributes(binding.verify(record).headers, record.timestamp_ms, record.value).id
     return event_id or f"{record.topic}-{record.partition}-{record.offset}"
 
 

@@ -27,6 +27,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, publisher
+from sixfold.bus import binding
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
 from sixfold.devtools import dry_run, recording
 from sixfold.functions import AnyFunction
@@ -215,6 +216,8 @@ class _Replayer:
     def _iter_chunks(self) -> Iterator[Sequence[Record]]:
         topics = self._function.resolve_sources({line.topic for line in self._capture.records})
         records = [line.to_record() for line in self._capture.records if line.topic in topics]
+        if not self._function.raw_topics:
+            records = [binding.verify(record) for record in records]  # before their origins are read
         if self._capture.records and not records:
             recorded_topics = ", ".join(sorted({line.topic for line in self._capture.records}))
             raise NothingToReplayError(

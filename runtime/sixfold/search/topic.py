@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from sixfold import errors, filters
+from sixfold.bus import binding
 from sixfold.bus.base import Record, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.process import Process
@@ -78,7 +79,7 @@ class Matcher:
             records = [record for record in records if record.timestamp_ms < query.end_ms]
         if query.filter is None and not query.text:
             return records
-        return [record for record in records if await self._is_match(record)]
+        return [record for record in records if await self._is_match(binding.verify(record))]
 
     async def _is_match(self, record: Record) -> bool:
         try:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import errors
-from sixfold.bus import reader
+from sixfold.bus import binding, reader
 from sixfold.bus.base import BusRejectedError, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.functions import HANDLED_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX, TIMERS_TABLE
 from sixfold.process import Process
@@ -254,6 +254,8 @@ class Tracer:
         if not record.headers:
             return not ids.isdisjoint(tree.list_position_ids(record))
         get_header = dict(record.headers).get
+        if binding.format_position_id(record) in ids:  # the id of a record whose headers were copied
+            return True
         event_id, correlation_id = get_header("ce_id"), get_header("ce_correlationid")
         if event_id and correlation_id:
             return (

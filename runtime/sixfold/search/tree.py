@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from sixfold.bus import binding
 from sixfold.bus.base import Record
 from sixfold.functions import BY_KEY_SUFFIX
 from sixfold.window_specs import WINDOW_END_HEADER
@@ -50,11 +51,14 @@ class Node(msgspec.Struct, kw_only=True, eq=False):
 def list_position_ids(record: Record) -> tuple[str, str]:
     """Returns the ids that handlers and `key_by` give to a record without an id."""
     position = f"{record.topic}-{record.partition}-{record.offset}"
-    return position, f"{position}-{record.timestamp_ms}"
+    return position, binding.format_position_id(record)
 
 
 def to_node(record: Record) -> Node:
     """Describes a record of any topic."""
+    is_dead_letter = any(name == f"{dead_letters.PREFIX}function" for name, _ in record.headers)
+    if not is_dead_letter:  # its headers were verified before, and it may have been stored without its value
+        record = binding.verify(record)
     attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
     node = Node(kind="event", time_ms=record.timestamp_ms, record=record, correlation_id=attributes.correlation_id)
     original = record
@@ -64,7 +68,7 @@ def to_node(record: Record) -> Node:
         node.detail = f"attempt {retried.attempt}"
         if retried.redrives and retried.attempt == 1:
             node.kind, node.detail = "redrive", f"redrive {retried.redrives}"
-    elif any(name == f"{dead_letters.PREFIX}function" for name, _ in record.headers):
+    elif is_dead_letter:
         letter = dead_letters.parse_dead_letter(record)
         original = Record(letter.topic, letter.partition, letter.offset, letter.timestamp_ms, None, None, ())
         node.kind, node.function = "dead letter", letter.function

@@ -2,15 +2,17 @@
 
 An event may arrive twice with the same source and id, because of a producer's retry, a crash between outputs and
 commit, or a redelivery to an upstream function (`cloudevents.derive_event_id`). A function with
-`delivery="effectively-once"` skips events that it has handled. It stores an eight-byte digest per event. Among a
-million events, two have the same digest with a probability of 1 in 37 million. The digests of a commit are stored in a
-single row, together with its outputs and offsets. A new owner of the partition reads these rows.
+`delivery="effectively-once"` skips events that it has handled. It stores two eight-byte digests per event: of its
+identity, and of its content, so that a duplicate with other content can be reported. Among a million events, one is
+taken for a duplicate with a probability of 1 in 18 million. The digests of a commit are stored in a single row, together
+with its outputs and offsets. A new owner of the partition reads these rows.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
+import zlib
 from array import array
 from bisect import bisect_left
 from collections import deque
@@ -26,8 +28,8 @@ from sixfold_events import cloudevents
 GENERATIONS = 4
 """Digests are grouped into generations, which expire as a whole. `keep_s` is divided into this number of generations,
 plus the current one."""
-IDS_MAX = 2_000_000
-"""Maximum number of digests per partition number, about 16 MB. Beyond it, the oldest digests are dropped early."""
+IDS_MAX = 4_000_000
+"""Maximum number of digests per partition number, about 32 MB. Beyond it, the oldest digests are dropped early."""
 RECENT_MAX = 32_768
 """Size of the set for new digests. It is fast to fill, but takes ten times the memory of an array."""
 ROW_IDS_MAX = 10_000
@@ -46,6 +48,20 @@ def compute_digest(record: Record) -> int | None:
     if identity is None:
         return None
     return int.from_bytes(hashlib.blake2b(identity, digest_size=8).digest(), "big")
+
+
+def compute_content_digest(record: Record, digest: int, *, has_ciphertext: bool) -> int:
+    """Returns a hash of the topic, key and value of the event with `digest`. It never equals `digest`.
+
+    It omits what differs each time that an event is encoded: a value with ciphertext, and a structured event's time.
+    """
+    value = b"" if has_ciphertext else record.value or b""
+    if value.startswith(b'{"specversion"'):
+        value = value.partition(b'"data":')[2] or value
+    checksum = zlib.crc32(record.topic.encode())
+    checksum = zlib.crc32(record.key or b"", checksum)
+    checksum = zlib.crc32(value, checksum)
+    return digest ^ (1 << 32 | checksum)
 
 
 class Deduplicator:

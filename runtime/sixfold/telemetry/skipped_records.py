@@ -30,16 +30,23 @@ class SkipReason(enum.Enum):
     """The function's `filter` does not match."""
     DUPLICATE = "duplicate"
     """The event was handled before, within the last `dedupe_s` seconds."""
+    CONFLICT = "conflict"
+    """The record has the source and id of a handled event, but another value, key or topic."""
     FINISHED = "finished"
     """The previous owner of the partition had handled the record, but could not commit it yet."""
 
 
 _LEVELS = {
     SkipReason.TOMBSTONE: "warning",
+    SkipReason.CONFLICT: "warning",
     SkipReason.UNKNOWN_TYPE: "warning",
     SkipReason.OTHER_TYPE: "info",
 }
 """Log levels by reason. Skips that the user requested, or that are harmless, are logged only for debugging."""
+_HINTS = {
+    SkipReason.CONFLICT: "they have the ce_source and ce_id of handled events, but another value, key or topic; if they "
+    "are other events, their producer must give each its own ce_id, or remove the header that it has copied",
+}
 _GROWTH = 10
 
 
@@ -63,6 +70,8 @@ class SkippedRecords:
         if count >= self._logged_at.get(reason, 1):
             self._logged_at[reason] = count * _GROWTH
             log = structlog.get_logger().bind(function=self._function, topic=topic, partition=partition, offset=offset)
+            if reason in _HINTS:
+                log = log.bind(hint=_HINTS[reason])
             log_at_level = getattr(log, _LEVELS.get(reason, "debug"))
             log_at_level("records were skipped", action="skip", reason=reason.value, records=count)
 

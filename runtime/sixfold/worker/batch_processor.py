@@ -18,7 +18,6 @@ from sixfold.bus.base import BusError, Record
 from sixfold.context import BatchContext
 from sixfold.effects import BatchEffects, Effects
 from sixfold.schema_registry import resolver
-from sixfold.state.deduplication import compute_digest
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
@@ -228,11 +227,11 @@ class BatchProcessor(Processor):
                 if isinstance(event, Exception):
                     raise event
                 if not isinstance(event, SkipReason) and partition.deduplicator is not None:
-                    digest = compute_digest(self._get_original(record))
-                    if digest in digests or await self._is_duplicate(partition, digest):
-                        event = SkipReason.DUPLICATE
+                    digest = self._compute_digest(record)
+                    if reason := await self._find_duplicate(item, digest, digests):
+                        event = reason
                     elif digest is not None:
-                        digests.add(digest)
+                        digests.update((digest, self._compute_content_digest(record, digest)))
             except Exception as error:
                 self._handle_failure(item, self._compute_attempt_number(item), error, now_s)
                 continue
@@ -331,7 +330,7 @@ class BatchProcessor(Processor):
             results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
         except Exception as error:
             return error
-        digest = None if partition.deduplicator is None else compute_digest(self._get_original(record))
+        digest = None if partition.deduplicator is None else self._compute_digest(record)
         self._succeed(record, partition, results, digest)
         return None
 

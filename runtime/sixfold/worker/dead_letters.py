@@ -19,7 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, topics
-from sixfold.bus import reader, validation
+from sixfold.bus import binding, reader, validation
 from sixfold.bus.base import (
     EARLIEST,
     Bus,
@@ -165,7 +165,7 @@ async def read_original(bus: Bus, letter: DeadLetter) -> Record | None:
 
 def with_original_record(letter: DeadLetter, original: Record) -> DeadLetter:
     """Returns a copy of the dead letter `letter` with the key, value and headers of the `original` record."""
-    headers = list(original.headers)
+    headers = list(letter.headers or binding.verify(original).headers)  # the letter's are those that the function got
     return msgspec.structs.replace(letter, key=original.key, value=original.value, headers=headers, missing="")
 
 

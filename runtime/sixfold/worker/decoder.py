@@ -14,7 +14,8 @@ unknown, on a topic with one known type                  `DecodeError`
 
 Its type is the CloudEvents attribute `type`. Records of producers that do not use CloudEvents have none. They are of
 the one known type of their topic. If there are several, the name of the Avro record decides: `OrderPlaced` for the
-class `OrderPlaced`. In Protobuf, the position of the message in its `.proto` file decides.
+class `OrderPlaced`. In Protobuf, the position of the message in its `.proto` file decides. The same holds
+if another program has copied the attribute from another record (`bus/binding.py`).
 
 A tombstone (a record without a value) marks a key as deleted. Functions with `tombstones=True` get a `Tombstone`,
 others skip it (`SkipReason.TOMBSTONE`).
@@ -28,6 +29,7 @@ from typing import Any
 import msgspec
 
 from sixfold import filters
+from sixfold.bus import binding
 from sixfold.bus.base import Record
 from sixfold.functions import BY_KEY_SUFFIX, AnyFunction
 from sixfold.telemetry.skipped_records import SkipReason
@@ -91,7 +93,8 @@ class EventDecoder:
             f"the unknown type {name.decode(errors='replace')!r}"
             if name
             else (
-                "a record without the header ce_type, which producers must set because the topic has several event types"
+                "a record without the header ce_type, which producers must set because the topic has several event types; "
+                "a header that was copied from another record does not count"
             )
         )
         raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
@@ -99,7 +102,7 @@ class EventDecoder:
     def _decode_tombstone(self, record: Record) -> Tombstone | SkipReason:
         if not self._function.tombstones or record.key is None:
             return SkipReason.TOMBSTONE
-        if name := get_event_type(record):
+        if name := get_event_type(record) or self._get_hinted_type(record):
             cls = self._classes.get(name)
             if cls is None:
                 return SkipReason.OTHER_TYPE if name in self._known_types else SkipReason.UNKNOWN_TYPE
@@ -117,6 +120,8 @@ class EventDecoder:
         """The event type of a record without the header `ce_type`; empty if it is unknown. Raises DecodeError."""
         if record.headers and (event := cloudevents.parse_structured(value, record.headers)) is not None:
             return event.type.encode()
+        if record.headers and (hinted := self._get_hinted_type(record)):
+            return hinted
         types = self._topics.get(record.topic)
         if not types:
             return self._only_type
@@ -132,6 +137,14 @@ class EventDecoder:
         return next(
             (event_type.encode() for event_type in types if classes[event_type].__name__ == name), name.encode()
         )
+
+    def _get_hinted_type(self, record: Record) -> bytes:
+        """The type that a copied value had in its first topic, if this topic can have that type; otherwise empty."""
+        hint = binding.get_type_hint(record)
+        name = hint.encode()
+        if types := self._topics.get(record.topic):
+            return name if hint in types else b""
+        return name if name in self._known_types or name in self._classes else b""
 
     def _decode_or_skip(self, cls: type[Event], record: Record, value: bytes) -> Event | SkipReason:
         """Decodes a record's event. Returns a `SkipReason` instead if the function must skip the event.

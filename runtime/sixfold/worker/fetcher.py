@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.bus import binding
 from sixfold.bus.base import BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
@@ -97,7 +98,11 @@ class Fetcher:
         settings: WorkerSettings,
         counters: Counters,
         on_fetched: Callable[[Partition, Sequence[Record]], None],
+        *,
+        keeps_headers: bool = False,
     ) -> None:
+        """With `keeps_headers`, records keep the headers that another program has copied (`bus/binding.py`)."""
+        self._keeps_headers = keeps_headers
         self.partitions: dict[TopicPartition, Partition] = {}
         """The partitions that are assigned to the worker."""
         self.started = False
@@ -170,7 +175,7 @@ class Fetcher:
             count += len(records)
             partition = self.partitions.get(tp)
             if partition is not None and partition.accepting:
-                new_records = partition.track(records)
+                new_records = partition.track(records if self._keeps_headers else binding.verify_all(records))
                 if len(new_records) < len(records):
                     self._counters.skips.add(
                         SkipReason.FINISHED, *tp, records[-1].offset, records=len(records) - len(new_records)

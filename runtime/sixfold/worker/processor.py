@@ -10,20 +10,20 @@ import abc
 import asyncio
 import datetime
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import NamedTuple
 
 import structlog
 
 from sixfold import clock as clocks
 from sixfold import encryption, errors, request_reply, tracebacks
-from sixfold.bus import base, validation
+from sixfold.bus import base, binding, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
 from sixfold.effects import Effects
 from sixfold.functions import AnyFunction
 from sixfold.key_by import KeyByFunction
 from sixfold.process import Process
-from sixfold.state import timers
+from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
 from sixfold.telemetry.skipped_records import SkipReason
@@ -171,7 +171,9 @@ class Processor(abc.ABC):
             partition.add_output(results.outputs, results.rows, size_bytes, results.on_stored)
             self._counters.emitted += len(results.outputs)
         if digest is not None and partition.deduplicator is not None:
-            partition.deduplicator.add(digest, clocks.now_ms(self._process.clock))
+            now_ms = clocks.now_ms(self._process.clock)
+            partition.deduplicator.add(digest, now_ms)
+            partition.deduplicator.add(self._compute_content_digest(record, digest), now_ms)
         self._complete(partition, record, size_bytes)
 
     def _get_breaker_open_until(self, now_s: float) -> float | None:
@@ -231,14 +233,33 @@ class Processor(abc.ABC):
             )
         return retry.compute_backoff_s(self._function.retry, 1, self._rng) if error.delay_s is None else error.delay_s
 
-    async def _is_duplicate(self, partition: Partition, digest: int | None) -> bool:
-        """Whether an event with this digest was handled before. Only for delivery "effectively-once"."""
-        deduplicator = partition.deduplicator
+    def _compute_digest(self, record: Record) -> int | None:
+        """Returns the digest of the event in `record`, which may come from the retry topic; None if it has no id."""
+        original = self._get_original(record)
+        return deduplication.compute_digest(binding.verify(original) if self._function.raw_topics else original)
+
+    def _compute_content_digest(self, record: Record, digest: int) -> int:
+        original = self._get_original(record)
+        return deduplication.compute_content_digest(original, digest, has_ciphertext=self._decrypts_input)
+
+    async def _find_duplicate(
+        self, item: queues.QueuedRecord, digest: int | None, pending: Container[int] = ()
+    ) -> SkipReason | None:
+        """Returns why to skip `item` if an event with its digest was handled before. Only for "effectively-once".
+
+        `pending` has the digests of the earlier records of the same batch.
+        """
+        deduplicator = item.partition.deduplicator
         if deduplicator is None or digest is None:
-            return False
+            return None
         if not deduplicator.loaded:
             await deduplicator.load()
-        return deduplicator.has(digest, clocks.now_ms(self._process.clock))
+        now_ms = clocks.now_ms(self._process.clock)
+        if digest not in pending and not deduplicator.has(digest, now_ms):
+            return None
+        content_digest = self._compute_content_digest(item.record, digest)
+        has_same_content = content_digest in pending or deduplicator.has(content_digest, now_ms)
+        return SkipReason.DUPLICATE if has_same_content else SkipReason.CONFLICT
 
     def _record_breaker_result(self, error: BaseException | None, now_s: float) -> None:
         """Reports the result of a call to the circuit breaker."""

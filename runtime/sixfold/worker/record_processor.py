@@ -12,13 +12,11 @@ from typing import Any
 from sixfold import encryption, errors
 from sixfold.effects import Effects
 from sixfold.schema_registry import resolver
-from sixfold.state.deduplication import compute_digest
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker import handler_call, retry
 from sixfold.worker.executor import WorkerSlot
-from sixfold.worker.partition import Partition
 from sixfold.worker.processor import ATTEMPT_ERRORS, NO_RESULTS, Processor, Results, to_attempt_error
 from sixfold.worker.queues import QueuedRecord, RecordQueue
 from sixfold.worker.rate_limiter import PermitCancelledError
@@ -66,7 +64,7 @@ class RecordProcessor(Processor):
         effects = Effects(self._function, record, self._process, partition.tables, attempt)
         if record.topic == self._retry_topic:
             self._restore_original(effects)
-        digest = None if partition.deduplicator is None else compute_digest(effects.record)
+        digest = None if partition.deduplicator is None else self._compute_digest(record)
         results = NO_RESULTS
         error: BaseException | None = None
 
@@ -108,7 +106,7 @@ class RecordProcessor(Processor):
         except UnknownSchemaError:
             event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, effects.record))
         if digest is not None or self._decrypts_input:
-            event = await self._deduplicate_and_decrypt(event, item.partition, digest)
+            event = await self._deduplicate_and_decrypt(event, item, digest)
         if type(event) is SkipReason:  # isinstance is slow for an Enum
             self._count_skipped(event, effects.record)
             return NO_RESULTS
@@ -133,10 +131,10 @@ class RecordProcessor(Processor):
             handler_call.apply_worker_result(effects, result)
         return NO_RESULTS if effects.is_empty() else await self._encode_results(effects)
 
-    async def _deduplicate_and_decrypt(self, event: Any, partition: Partition, digest: int | None) -> Any:
+    async def _deduplicate_and_decrypt(self, event: Any, item: QueuedRecord, digest: int | None) -> Any:
         """Returns `event` with decrypted fields, or a `SkipReason` if the handler must not see it."""
-        if not isinstance(event, SkipReason) and await self._is_duplicate(partition, digest):
-            return SkipReason.DUPLICATE
+        if not isinstance(event, SkipReason) and (reason := await self._find_duplicate(item, digest)):
+            return reason
         if self._decrypts_input and isinstance(event, Event):
             return await encryption.decrypt(self._process, self._function, event)
         return event

@@ -251,6 +251,7 @@ class Worker:
             settings,
             self.counters,
             self._on_fetched,
+            keeps_headers=bool(function.raw_topics),
         )
         self._timer_gate = TimerGate(function, process, bus_clock) if function.awaits else None
         self._timer_service = TimerService(

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import fastavro
 import msgspec
 
+from sixfold.bus import binding
 from sixfold.bus.base import NewRecord
 from sixfold_events import avro, cloudevents
 from sixfold_events.types.mysql import RowSubscription
@@ -285,5 +286,6 @@ class Envelope:
     def _new_record(self, change: RowChange, event_id: str, key: bytes | None, value: bytes | None) -> NewRecord:
         topic = self._subscription.topic
         attributes = cloudevents.Attributes(id=event_id, type=topic, source=self._origin, time_ms=change.at_ms)
+        headers = [*cloudevents.to_headers(attributes), binding.create_header(topic, key, value, event_id.encode())]
         # Records without a key would be spread over the partitions, and lose their order.
-        return NewRecord(topic, value, key, cloudevents.to_headers(attributes), 0 if key is None else None)
+        return NewRecord(topic, value, key, headers, 0 if key is None else None)
