@@ -1,4 +1,4 @@
-"""An address that stays while the server behind it moves, as that of a load balancer does."""
+"""A TCP proxy: an address that stays while the server behind it moves, or a link that a test can cut."""
 
 from __future__ import annotations
 
@@ -7,9 +7,28 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 
 
+class Link:
+    """The state of the network behind a proxy."""
+
+    def __init__(self) -> None:
+        self.is_up = asyncio.Event()
+        self.is_up.set()
+        self.writers: set[asyncio.StreamWriter] = set()
+
+    def cut(self) -> None:
+        """Breaks all connections, with the data in transit. New connections get no response until `restore`."""
+        self.is_up.clear()
+        while self.writers:
+            self.writers.pop().transport.abort()
+
+    def restore(self) -> None:
+        self.is_up.set()
+
+
 @contextlib.asynccontextmanager
-async def forward(get_target: Callable[[], str]) -> AsyncIterator[str]:
+async def forward(get_target: Callable[[], str], *, port: int = 0, link: Link | None = None) -> AsyncIterator[str]:
     """Yields a `host:port` whose connections go to the `host:port` that `get_target` returns at that moment."""
+    link = link or Link()
     tasks: set[asyncio.Task[None]] = set()
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -19,14 +38,16 @@ async def forward(get_target: Callable[[], str]) -> AsyncIterator[str]:
                 await writer.drain()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        host, _, port = get_target().rpartition(":")
         with contextlib.closing(writer), contextlib.suppress(OSError):
-            target_reader, target_writer = await asyncio.open_connection(host, int(port))
+            await link.is_up.wait()
+            link.writers.add(writer)
+            host, _, target_port = get_target().rpartition(":")
+            target_reader, target_writer = await asyncio.open_connection(host, int(target_port))
             with contextlib.closing(target_writer):
                 await asyncio.gather(copy(reader, target_writer), copy(target_reader, writer))
 
     server = await asyncio.start_server(
-        lambda *streams: tasks.add(asyncio.create_task(serve(*streams))), "127.0.0.1", 0
+        lambda *streams: tasks.add(asyncio.create_task(serve(*streams))), "127.0.0.1", port
     )
     try:
         yield "{}:{}".format(*server.sockets[0].getsockname())

@@ -34,7 +34,8 @@ Commit. `Consumer.commit` appends records, stores state and commits offsets.
   is later than the committed offset, a consumer starts there. If a commit fails and is repeated with the same record
   objects, those that are stored are not stored again.
 - A commit for a partition that the member no longer owns raises `FencedError` and stores nothing. If the partition is
-  lost during a commit with `atomic=False`, the records may have been appended. State written by a former owner is never
+  lost during a commit, no further record is sent. With `atomic=False`, those that were sent before may be appended, even
+  later. On Kafka, a session without a heartbeat counts as a loss. State written by a former owner is never
   stored after the next owner has taken over, not even if the process was suspended between its last check and the
   write. On Kafka, an atomic commit for several partitions is rejected once one of them has a new owner.
 
@@ -417,6 +418,7 @@ class Consumer(Protocol):
         offsets: Mapping[TopicPartition, int] | None = None,
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
+        sources: Collection[TopicPartition] = (),
     ) -> None:
         """Appends `records`, stores `state` and commits `offsets` (the next offsets to read).
 
@@ -426,6 +428,8 @@ class Consumer(Protocol):
         has a short text for each partition, stored with its offset: ASCII without spaces, at most
         `OFFSET_METADATA_CHARS_MAX` characters. Committing an offset without a text deletes the partition's previous
         text.
+
+        `sources` are partitions that `records` result from, and that the member must own like those in `offsets`.
         """
 
     async def metadata(self, partition: TopicPartition) -> str:

@@ -18,6 +18,7 @@ rate, so commits become smaller under a quota or on a slow connection. After a f
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
@@ -32,6 +33,7 @@ from sixfold.bus.base import (
     Consumer,
     DiskFullError,
     FencedError,
+    NewRecord,
     PartialWriteError,
     RecordTooLargeError,
     Rows,
@@ -282,14 +284,18 @@ class Committer:
     async def _send(self, batches: Sequence[CommitBatch]) -> None:
         for batch in batches:
             if batch.failures:
-                await self.failures.store(batch.failures)
+                await self.failures.store(batch.failures, functools.partial(self._publish, _list_sources([batch])))
         await self.consumer.commit(
             records=[output for batch in batches for output in batch.outputs],
             state=_merge_state(batches),
             offsets=_merge_offsets(batches),
             metadata=_merge_offset_metadata(batches),
             atomic=self.atomic,
+            sources=_list_sources([batch for batch in batches if not batch.offsets]),
         )
+
+    async def _publish(self, sources: Collection[TopicPartition], record: NewRecord) -> None:
+        await self.consumer.commit(records=[record], sources=sources)
 
     async def _on_fenced(self, batches: Sequence[CommitBatch], error: FencedError, fenced_count: int) -> None:
         """Gives up the revoked partitions of `batches`. Raises `error` if a retry cannot commit the others."""
@@ -412,6 +418,11 @@ class Committer:
             self._log.info("dead letters stored; their partition continues", action="dead_letter.resumed")
         for callback in batch.on_stored:
             callback()
+
+
+def _list_sources(batches: Collection[CommitBatch]) -> list[TopicPartition]:
+    """Returns the input partitions that `batches` result from, and that the worker believes to own."""
+    return [partition.tp for batch in batches for partition in batch.owner.partitions if partition.owned]
 
 
 def _merge_offsets(batches: Collection[CommitBatch]) -> dict[TopicPartition, int]:

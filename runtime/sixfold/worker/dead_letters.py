@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import traceback
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
@@ -184,6 +184,7 @@ def _parse_int(details: Mapping[str, str], name: str) -> int:
 LIMIT_TRIES = 10
 LIMIT_WAIT_S = 0.1
 """Brokers learn of a new limit one after another, so a publish is retried this often with this wait."""
+_Publish = Callable[[NewRecord], Awaitable[None]]
 
 
 async def ensure_failure_topics(bus: Bus, function: AnyFunction, names: Collection[str]) -> Mapping[str, TopicSpec]:
@@ -222,17 +223,17 @@ class FailureTopics:
         self._counters = counters
         self._settings = settings
 
-    async def store(self, records: deque[NewRecord]) -> None:
+    async def store(self, records: deque[NewRecord], publish: _Publish) -> None:
         """Publishes `records` in order to their retry or dead-letter topics. Removes each stored one from the deque.
 
         A record that is too large is stored without its value; a retry that is too large becomes a dead letter. Raises
-        the errors of `Bus.publish` if the bus also rejects the smaller record.
+        the errors of `publish` if the bus also rejects the smaller record.
         """
         names = {self._function.dead_letter_topic, *(record.topic for record in records)}
         topic_specs = await ensure_failure_topics(self._bus, self._function, names)
         limits = {name: spec.record_bytes_max for name, spec in topic_specs.items()}
         while records:
-            await self._store(records[0], limits)
+            await self._store(records[0], limits, publish)
             records.popleft()
 
     async def convert_unwritable(self, records: Sequence[NewRecord]) -> dict[int, NewRecord]:
@@ -262,19 +263,19 @@ class FailureTopics:
             )
         return letters
 
-    async def _store(self, record: NewRecord, limits: dict[str, int]) -> None:
+    async def _store(self, record: NewRecord, limits: dict[str, int], publish: _Publish) -> None:
         log = structlog.get_logger().bind(function=self._function.name)
-        reason = await self._publish(record, limits)
+        reason = await self._publish(record, limits, publish)
         retry_reason = reason if record.topic == self._function.retry_topic else ""
         if retry_reason:
             record = self._retry_to_dead_letter(record, f"its retry {reason}")
-            reason = await self._publish(record, limits)
+            reason = await self._publish(record, limits, publish)
         omitted = []
         for part in ("value", "key and headers"):
             if reason:
                 omitted.append(part)
                 record = _shrink(record, reason)
-                reason = await self._publish(record, limits)
+                reason = await self._publish(record, limits, publish)
         if reason:
             raise RecordTooLargeError(f"a dead letter without value, key and headers {reason}; raise the topic's limit")
         if omitted:
@@ -296,14 +297,14 @@ class FailureTopics:
         error = RecordTooLargeError(reason)
         return to_dead_letter(self._function, original, attempt - 1, error, redrives, settings=self._settings)
 
-    async def _publish(self, record: NewRecord, limits: dict[str, int]) -> str:
+    async def _publish(self, record: NewRecord, limits: dict[str, int], publish: _Publish) -> str:
         """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""
         size, topic = validation.compute_size_bytes(record.key, record.value, record.headers), record.topic
         if size > limits.get(topic, size):
             return f"has {size:,} bytes, and topic {topic} allows {limits[topic]:,}"
         for _ in range(LIMIT_TRIES):
             try:
-                await self._bus.publish([record])
+                await publish(record)
             except RecordTooLargeError:
                 await self._clock.sleep(LIMIT_WAIT_S)
             else:

@@ -428,7 +428,7 @@ class Broker:
             return
         for batch in write.batches:
             self._check_batch(batch.partition, batch)
-        for partition, _ in write.offsets:
+        for partition in [*dict(write.offsets), *write.sources]:
             if partition not in self._store.logs:
                 raise UnknownTopicError("the topic was deleted; nothing can be committed")
             if write.consumer and not self._coordinator.owns(session, write.consumer, partition):

@@ -138,6 +138,7 @@ class TopicCache:
         group: str = "",
         state: list[protocol.StateRow] | None = None,
         offsets: Mapping[int, int] | None = None,
+        sources: Sequence[int] = (),
         keep_after_timeout: bool = False,
         durable: bool = True,
     ) -> list[Position]:
@@ -149,7 +150,7 @@ class TopicCache:
         for name in {record.topic for record in records}:
             await self.get_topic(name)
         try:
-            return await self._write(records, consumer, group, state, offsets, keep_after_timeout, durable)
+            return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
         except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
             # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or a
             # higher limit.
@@ -159,7 +160,7 @@ class TopicCache:
                 raise
             for name in {record.topic for record in records}:
                 await self.get_topic(name)
-            return await self._write(records, consumer, group, state, offsets, keep_after_timeout, durable)
+            return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
 
     async def _write(
         self,
@@ -168,6 +169,7 @@ class TopicCache:
         group: str,
         state: list[protocol.StateRow] | None,
         offsets: Mapping[int, int] | None,
+        sources: Sequence[int],
         keep_after_timeout: bool,
         durable: bool,
     ) -> list[Position]:
@@ -184,6 +186,7 @@ class TopicCache:
             group=group,
             state=state,
             offsets=list(offsets.items()) if offsets else None,
+            sources=sources,
             keep_after_timeout=keep_after_timeout,
             durable=durable,
         )

@@ -13,7 +13,7 @@ import contextlib
 import itertools
 import math
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
@@ -336,6 +336,7 @@ class BrokerConnection:
         group: str = "",
         state: list[protocol.StateRow] | None = None,
         offsets: list[tuple[int, int]] | None = None,
+        sources: Sequence[int] = (),
         keep_after_timeout: bool = False,
         durable: bool = True,
     ) -> list[int]:
@@ -355,6 +356,7 @@ class BrokerConnection:
             state=state or [],
             offsets=offsets or [],
             durable=durable,
+            sources=list(sources),
         )
         return (await self.call(request, protocol.Written, keep_after_timeout=keep_after_timeout)).bases
 

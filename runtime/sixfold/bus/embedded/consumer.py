@@ -398,6 +398,7 @@ class BaseConsumer:
         offsets: Mapping[TopicPartition, int] | None = None,
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
+        sources: Collection[TopicPartition] = (),
     ) -> None:
         self._check_open()
         if self._group is None and (state or offsets):
@@ -416,6 +417,7 @@ class BaseConsumer:
             by_id: dict[int, int] = {}
             for partition, offset in offsets.items():
                 by_id[await self._get_commit_partition_id(partition)] = offset
+            source_ids = [await self._get_commit_partition_id(partition) for partition in sources]
             await self._topic_cache.write(
                 records,
                 consumer=self._get_fencing_id(),
@@ -426,6 +428,7 @@ class BaseConsumer:
                     for key, value in rows.items()
                 ],
                 offsets=by_id,
+                sources=source_ids,
                 keep_after_timeout=True,
             )
             self._without_metadata = self._without_metadata.union(offsets).difference(offset_metadata)

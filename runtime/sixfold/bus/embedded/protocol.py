@@ -115,7 +115,7 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 13
+VERSION = 14
 """Version of this protocol. Both ends must use the same."""
 
 
@@ -223,6 +223,8 @@ class Write(_Message, tag=5, kw_only=True):
     offsets: list[tuple[int, int]] = []
     durable: bool = True
     """Whether the reply waits until the write is synced to disk."""
+    sources: list[int] = []
+    """Partitions that `consumer` must own, besides those in `offsets`."""
 
 
 class GetOffsets(_Message, tag=6, kw_only=True):

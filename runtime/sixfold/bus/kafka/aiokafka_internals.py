@@ -196,7 +196,7 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
             request._allow_auto_topic_creation = False
         try:
             return send(request, **options)
-        except NotImplementedError:  # a kind of RuntimeError: the broker is too old for the request
+        except (kafka.KafkaError, NotImplementedError):  # kinds of RuntimeError that say nothing about the connection
             raise
         except RuntimeError as error:
             connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
@@ -340,6 +340,44 @@ def enqueue_batch(producer: AIOKafkaProducer, batch: BatchBuilder, partition: tu
     delivery: asyncio.Future[Any] = queued.future
     delivery.add_done_callback(lambda _: _retrieve_drain_error(queued))
     return delivery
+
+
+def list_queued_partitions(producer: AIOKafkaProducer) -> list[TopicPartition]:
+    """Returns the partitions that have a batch in the producer's queue, where a batch also waits for its retry."""
+    return list(producer._message_accumulator._batches)
+
+
+def fail_queued_batch(producer: AIOKafkaProducer, partition: TopicPartition, error: BaseException) -> None:
+    """Fails the first queued batch of a partition. An idempotent producer of aiokafka never gives a batch up."""
+    producer._message_accumulator._pop_batch(partition).failure(error)
+
+
+class _RequestWithheldError(kafka.KafkaError):  # type: ignore[misc]  # aiokafka has no types
+    """A produce request was not sent. aiokafka queues its batches again."""
+
+    retriable = True
+
+
+def check_produce_requests(producer: AIOKafkaProducer, may_send: Callable[[list[tuple[str, int]]], bool]) -> None:
+    """Asks `may_send` with the partitions of each produce request, immediately before it is written to a socket.
+
+    If that returns False, the batches return to the queue. A request may wait long for a connection or a quota after
+    its batches have left the queue, and aiokafka has no hook there.
+    """
+    send = producer.client.send
+
+    def build_checked(request: ProduceRequest, struct_class: Any) -> Any:
+        del request.build  # this reference cycle would keep the batches in memory
+        if not may_send([(topic, index) for topic, batches in request._topics for index, _ in batches]):
+            raise _RequestWithheldError("not sent, because a consumer has lost its partitions")
+        return request.build(struct_class)
+
+    def send_checked(node_id: int, request: Request, **options: Any) -> Any:
+        if type(request) is ProduceRequest:
+            request.build = functools.partial(build_checked, request)
+        return send(node_id, request, **options)
+
+    producer.client.send = send_checked
 
 
 def _retrieve_drain_error(batch: MessageBatch) -> None:

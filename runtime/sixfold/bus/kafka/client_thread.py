@@ -296,9 +296,10 @@ class ThreadedConsumer(_ThreadProxy):
         offsets: Mapping[TopicPartition, int],
         commit_args: Mapping[str, Any],
     ) -> None:
-        if offsets and self._listener is not None and self._target.owned is not assignment:
+        partitions = {*offsets, *commit_args.get("sources", ())}
+        if partitions and self._listener is not None and self._target.owned is not assignment:
             raise connection.fenced_error(
-                ", ".join(map(str, sorted(offsets))), "reassigned since the records were handled"
+                ", ".join(map(str, sorted(partitions))), "reassigned since the records were handled"
             )
         await self._target.commit(offsets=offsets, **commit_args)
 

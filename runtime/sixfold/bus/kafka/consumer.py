@@ -540,12 +540,15 @@ class KafkaConsumer:
         offsets: Mapping[TopicPartition, int] | None = None,
         metadata: Mapping[TopicPartition, str] | None = None,
         atomic: bool = False,
+        sources: Collection[TopicPartition] = (),
     ) -> None:
         state, offsets = state or {}, offsets or {}
         client = self._require_client()
         if self._group is None and (offsets or state):
             raise errors.UsageError("offsets and state belong to a group; give `assign` one")
-        await self._commit_coordinator.commit(client, records, state, offsets, metadata or {}, atomic=atomic)
+        await self._commit_coordinator.commit(
+            client, records, state, offsets, metadata or {}, atomic=atomic, sources=sources
+        )
 
     async def metadata(self, partition: TopicPartition) -> str:
         return self._commit_coordinator.get_metadata(partition)

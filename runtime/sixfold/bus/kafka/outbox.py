@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from sixfold.bus.base import NewRecord
 from sixfold.bus.kafka.producer import KafkaProducer
-from sixfold.bus.kafka.sender import Append
+from sixfold.bus.kafka.sender import Append, OwnershipCheck
 
 
 class Outbox:
@@ -28,7 +28,7 @@ class Outbox:
         self._failed_appends, self._stored = [], {}
 
     @contextlib.asynccontextmanager
-    async def publish(self, records: Sequence[NewRecord]) -> AsyncIterator[None]:
+    async def publish(self, records: Sequence[NewRecord], check_owned: OwnershipCheck) -> AsyncIterator[None]:
         """Publishes those of `records` that are not stored yet, then runs the rest of the commit in the block.
 
         If the publish or the block fails, a later call skips the records that are stored.
@@ -39,7 +39,7 @@ class Outbox:
             await self._collect_stored()
             records, skipped = self._take_stored(records)
         try:
-            await self._publisher.publish(records, appends)
+            await self._publisher.publish(records, appends, check_owned)
             yield
         except BaseException:
             self._failed_appends += appends

@@ -24,7 +24,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_config
-from sixfold.bus.kafka.sender import Append, Sender
+from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
 from sixfold.single_flight import SingleFlightLock
@@ -130,12 +130,14 @@ class KafkaProducer:
             assigned.append((record, self._select_partition(record, topic.partitions)))
         return assigned
 
-    def to_appends(self, assigned: Sequence[tuple[NewRecord, int]]) -> list[Append]:
+    def to_appends(self, assigned: Sequence[tuple[NewRecord, int]], check_owned: OwnershipCheck | None) -> list[Append]:
         """Groups the result of `assign_partitions` by partition."""
         by_partition: dict[tuple[str, int], list[NewRecord]] = {}
         for record, partition in assigned:
             by_partition.setdefault((record.topic, partition), []).append(record)
-        return [self._create_append(TopicPartition(*key), records) for key, records in by_partition.items()]
+        return [
+            self._create_append(TopicPartition(*key), records, check_owned) for key, records in by_partition.items()
+        ]
 
     def to_row_append(self, write: changelog.ChangelogWrite) -> Append:
         """Returns the table rows of `write` as records of their changelog."""
@@ -143,11 +145,13 @@ class KafkaProducer:
         records = [NewRecord(topic, value, key) for key, value in write.rows.items()]
         return self._create_append(write.log, records)
 
-    def _create_append(self, partition: TopicPartition, records: Sequence[NewRecord]) -> Append:
+    def _create_append(
+        self, partition: TopicPartition, records: Sequence[NewRecord], check_owned: OwnershipCheck | None = None
+    ) -> Append:
         batch_bytes = self._settings.batch_bytes
         if (topic := self._admin.get_cached(partition.topic)) is not None:
             batch_bytes = min(batch_bytes, topic_config.compute_batch_bytes_max(topic.record_bytes_max))
-        return Append(partition, records, batch_bytes, clocks.now_ms(self._clock))
+        return Append(partition, records, batch_bytes, clocks.now_ms(self._clock), check_owned)
 
     def _select_partition(self, record: NewRecord, partitions: int) -> int:
         if record.partition is not None:
@@ -160,10 +164,16 @@ class KafkaProducer:
         self._round_robin[record.topic] = counter + 1
         return counter % partitions
 
-    async def publish(self, records: Sequence[NewRecord], started: list[Append] | None = None) -> list[Position]:
+    async def publish(
+        self,
+        records: Sequence[NewRecord],
+        started: list[Append] | None = None,
+        check_owned: OwnershipCheck | None = None,
+    ) -> list[Position]:
         """Stores records durably, in the given order within each partition. Returns the position of each record.
 
         Adds its appends to `started`, from which the caller can learn after an error which records are stored.
+        No record is sent while `check_owned` raises FencedError; the call then raises that.
         """
         if not records:
             return []
@@ -171,7 +181,7 @@ class KafkaProducer:
             raise errors.UsageError("the bus is not open while publishing; use it inside `async with`")
         assigned = await self.assign_partitions(records)
         sender = await self._get_sender()
-        appends = self.to_appends(assigned)
+        appends = self.to_appends(assigned, check_owned)
         if started is not None:
             started += appends
         try:

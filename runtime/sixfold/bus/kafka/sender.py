@@ -3,6 +3,10 @@
 A batch is built only when its leader can take a request. Until then, records can be withdrawn, and the size of the
 request can follow the measured rate. aiokafka retries a batch with the same sequence number until the broker responds,
 so no retry stores a record twice. Each partition has at most one batch in flight.
+
+The results of a consumer are sent only while it owns their input partitions. That is checked before a batch is built,
+before each retry, and when the request is written. A batch has the results of only one commit: the records of other
+callers could not be sent again without duplicates after their batch was given up.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
 
-from sixfold.bus.base import BusError, BusUnavailableError, NewRecord, TopicPartition
+from sixfold.bus.base import BusError, BusUnavailableError, FencedError, NewRecord, TopicPartition
 from sixfold.bus.kafka import aiokafka_internals, pacing
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.rate_budget import RateBudget
@@ -38,6 +42,9 @@ MESSAGE_TOO_LARGE, RECORD_LIST_TOO_LARGE, INVALID_TIMESTAMP and INVALID_RECORD."
 _SEQUENCE_ERRORS = (kafka.OutOfOrderSequenceNumber, kafka.UnknownProducerId)
 """The broker has forgotten the producer's last batches, and has not stored this one."""
 
+OwnershipCheck = Callable[[], None]
+"""Raises FencedError if a consumer has lost the partitions whose results it publishes."""
+
 
 @dataclass(slots=True, eq=False)
 class Append:
@@ -49,6 +56,7 @@ class Append:
     """A broker applies the topic's size limit to the whole batch."""
     now_ms: int
     """Timestamp of the records that have none."""
+    check_owned: OwnershipCheck | None = None
     offsets: list[int] = field(default_factory=list)
     """Offsets of the first records, which are stored. After an error, those in flight may still be added."""
     in_flight: int = 0
@@ -61,12 +69,23 @@ class Append:
     finished: asyncio.Future[None] = field(init=False)
 
 
+def _find_fenced_error(check_owned: OwnershipCheck | None) -> FencedError | None:
+    try:
+        if check_owned is not None:
+            check_owned()
+    except FencedError as error:
+        return error
+    return None
+
+
 @dataclass(slots=True)
 class _Queue:
     """The unfinished appends of one partition."""
 
     appends: deque[Append] = field(default_factory=deque)
     is_sending: bool = False
+    check_owned: OwnershipCheck | None = None
+    """The check of the batch that is being sent. It stays if the batch's appends end earlier."""
     acknowledged_s: float = -math.inf
 
 
@@ -116,6 +135,7 @@ class Sender:
         self._wake_s = math.inf
         self._watch_task: asyncio.Task[None] | None = None
         aiokafka_internals.watch_sender(producer, before_drain=self._fill_requests, on_stopped=self.fail)
+        aiokafka_internals.check_produce_requests(producer, self._may_send)
 
     @property
     def has_failed(self) -> bool:
@@ -190,6 +210,9 @@ class Sender:
 
     def _fill_requests(self, busy_brokers: set[int], muted: set[Any]) -> bool:
         """Hands batches to aiokafka just before it sends its requests. Returns False if it must not send any now."""
+        for partition in aiokafka_internals.list_queued_partitions(self.producer):
+            if error := _find_fenced_error(self._queues[partition].check_owned):
+                aiokafka_internals.fail_queued_batch(self.producer, partition, error)
         if self._has_sequence_gap:
             self._has_sequence_gap = False
             if not aiokafka_internals.restart_sequences(self.producer):
@@ -198,14 +221,27 @@ class Sender:
         for partition, queue in list(self._queues.items()):
             if queue.is_sending or partition in muted:
                 continue
-            while queue.appends and not queue.appends[0].records:
-                self._withdraw(queue.appends[0], None)
+            self._withdraw_unsendable(queue)
             if not queue.appends:
                 del self._queues[partition]
             elif (leader := self._find_ready_leader(partition, busy_brokers)) is not None:
                 request = requests.get(leader) or requests.setdefault(leader, _Request(leader, self._loop.time()))
                 self._add_batch(partition, queue, request)
         return True
+
+    def _withdraw_unsendable(self, queue: _Queue) -> None:
+        """Ends the appends at the head of `queue` that are empty or fenced."""
+        while queue.appends:
+            first = queue.appends[0]
+            error = _find_fenced_error(first.check_owned)
+            if first.records and error is None:
+                return
+            self._withdraw(first, error)
+
+    def _may_send(self, partitions: list[Any]) -> bool:
+        """Whether no batch that is being sent to `partitions` is fenced."""
+        checks = {self._queues[partition].check_owned for partition in partitions}
+        return not any(map(_find_fenced_error, checks))
 
     def _find_ready_leader(self, partition: TopicPartition, busy_brokers: set[int]) -> int | None:
         """Returns the partition's leader if it can take a request now. Otherwise, the sender is woken up later."""
@@ -254,7 +290,7 @@ class Sender:
         last = batch.appends[-1]
         has_more = last is not queue.appends[-1] or len(last.offsets) + last.in_flight < len(last.records)
         request.is_full |= has_more and room_bytes < last.batch_bytes_max
-        queue.is_sending = True
+        queue.is_sending, queue.check_owned = True, last.check_owned
         self._queues[partition] = self._queues.pop(partition)
         delivery = aiokafka_internals.enqueue_batch(self.producer, batch.builder, partition)
         delivery.add_done_callback(functools.partial(self._on_response, queue, batch, request))
@@ -266,7 +302,7 @@ class Sender:
         append_record = aiokafka_internals.get_record_appender(builder)
         appends, count = list[Append](), 0
         for append in queue.appends:
-            if count and (append.is_alone or first.is_alone):
+            if count and (append.is_alone or first.is_alone or append.check_owned is not first.check_owned):
                 break
             records, now_ms, start, count_before = append.records, append.now_ms, len(append.offsets), count
             try:
@@ -291,7 +327,7 @@ class Sender:
         return _Batch(builder, appends, builder.size())
 
     def _on_response(self, queue: _Queue, batch: _Batch, request: _Request, delivery: asyncio.Future[Any]) -> None:
-        queue.is_sending = False
+        queue.is_sending, queue.check_owned = False, None
         if (error := delivery.exception()) is not None:
             self._on_rejected(batch, error)
         else:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -50,7 +51,7 @@ from sixfold.bus.kafka.admin import CommittedOffset, TopicAdmin, to_kafka_partit
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.outbox import Outbox
 from sixfold.bus.kafka.producer import STOP_TIMEOUT_S, close_sender, create_producer, stop
-from sixfold.bus.kafka.sender import Append, Sender
+from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog, tables
 from sixfold.bus.kafka.transaction_timeout import TransactionTimeout
@@ -404,7 +405,8 @@ class CommitCoordinator:
         self._outdated: set[TopicPartition] = set()
         self._unchecked: set[TopicPartition] = set()
         """Partitions whose producer may be open, although `_fence` has not compared their state with Kafka's yet."""
-        self._takeovers = 0
+        self._generation = 0
+        """Increases whenever partitions are taken over or released."""
         self._outbox = Outbox(context.publisher)
         self._unfinished: _UnfinishedCommit | None = None
         self.sending_count = 0
@@ -435,7 +437,7 @@ class CommitCoordinator:
         committed again. If the group has no tables, only the owners that committed in transactions are fenced. Raises
         PositionError; see `start_positions.py`.
         """
-        self._takeovers += 1
+        self._generation += 1
         self._outdated.clear()
         self._unchecked.clear()
         self._positions.clear()
@@ -529,6 +531,7 @@ class CommitCoordinator:
 
     async def release(self) -> None:
         """Aborts running transactions, because the partitions are revoked."""
+        self._generation += 1
         self._outbox.clear()
         self._unfinished = None
         await self._transactions.close()
@@ -556,6 +559,7 @@ class CommitCoordinator:
         metadata: Mapping[TopicPartition, str],
         *,
         atomic: bool,
+        sources: Collection[TopicPartition] = (),
     ) -> None:
         """Implements `Consumer.commit`: publishes `records`, stores `state`, and commits `offsets`.
 
@@ -563,8 +567,8 @@ class CommitCoordinator:
         partitions were reassigned meanwhile, even to the same member.
         """
         validation.check_commit(state, offsets, metadata)
-        takeover = self._takeovers
-        self._check_current(offsets)
+        check_owned = functools.partial(self._check_current, {*offsets, *sources}, self._generation)
+        check_owned()
         unfinished = self._unfinished
         if unfinished is None or atomic or unfinished.arguments != (state, offsets, metadata):
             unfinished = self._unfinished = _UnfinishedCommit((state, offsets, metadata), set())
@@ -576,9 +580,11 @@ class CommitCoordinator:
         if writes:
             await self.tables.prepare(writes, offsets)
         if atomic and offsets:
-            await self._commit_atomically(client, records, writes, offsets, metadata, takeover)
+            await self._commit_atomically(client, records, writes, offsets, metadata, check_owned)
         else:
-            await self._commit_in_steps(client, records, writes, offsets, metadata, takeover, unfinished.stored_numbers)
+            await self._commit_in_steps(
+                client, records, writes, offsets, metadata, check_owned, unfinished.stored_numbers
+            )
         self._unfinished = None
         self._committed.update(offsets)
         self._positions.update(stored)
@@ -621,15 +627,15 @@ class CommitCoordinator:
         writes: Sequence[changelog.ChangelogWrite],
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
-        takeover: int,
+        check_owned: OwnershipCheck,
     ) -> None:
         publisher = self._context.publisher
         # otherwise the publish would wait for a deleted topic
         await self._context.admin.confirm({record.topic for record in records})
-        outputs = publisher.to_appends(await publisher.assign_partitions(records))
+        outputs = publisher.to_appends(await publisher.assign_partitions(records), check_owned)
         await self._transactions.fit_timeout(min(offsets), _count_bytes(outputs, writes))
         await self._fence(client, offsets, writes)
-        self._check_current(offsets, takeover)
+        check_owned()
         with self._count_sending():
             await self._store(sorted(offsets), outputs, writes, offsets, committing=(offsets, metadata))
 
@@ -640,7 +646,7 @@ class CommitCoordinator:
         writes: Sequence[changelog.ChangelogWrite],
         offsets: Mapping[TopicPartition, int],
         metadata: Mapping[TopicPartition, str],
-        takeover: int,
+        check_owned: OwnershipCheck,
         stored_numbers: set[int],
     ) -> None:
         """Stores outputs, then rows, then offsets. Adds the partition numbers of stored rows to `stored_numbers`."""
@@ -649,10 +655,10 @@ class CommitCoordinator:
             await self._transactions.fit_timeout(writer, _count_bytes([], rows))
         await self._fence(client, writers.keys(), writes)
         with self._count_sending():
-            async with self._outbox.publish(records):
-                self._check_current(offsets, takeover)
+            async with self._outbox.publish(records, check_owned):
+                check_owned()
                 await self._store_concurrently(writers, offsets, stored_numbers)
-                self._check_current(offsets, takeover)
+                check_owned()
                 await self._commit(client, offsets, metadata)
 
     @contextlib.contextmanager
@@ -663,14 +669,14 @@ class CommitCoordinator:
         finally:
             self.sending_count -= 1
 
-    def _check_current(self, partitions: Collection[TopicPartition], takeover: int | None = None) -> None:
+    def _check_current(self, partitions: Collection[TopicPartition], generation: int | None = None) -> None:
         """Raises FencedError if this member may no longer commit for `partitions`.
 
         That is the case if the partitions were revoked, another member changed their state, or they were assigned
-        again. To detect the last case, pass the number of assignments that the caller saw earlier as `takeover`.
+        again. To detect the last case, pass the `generation` that the caller saw earlier.
         """
         self._check_owned(partitions)
-        if partitions and takeover not in (None, self._takeovers):
+        if partitions and generation not in (None, self._generation):
             raise connection.fenced_error(
                 ", ".join(map(str, sorted(partitions))), "reassigned since the records were handled"
             )

@@ -93,6 +93,8 @@ async def test_the_former_owner_of_a_partition_is_fenced(bus: Bus, names: naming
             with pytest.raises(FencedError):
                 await one.commit(records=records, state=state, offsets=dict.fromkeys(both, 7), atomic=atomic)
             with pytest.raises(FencedError):
+                await one.commit(records=records, sources=both, atomic=atomic)
+            with pytest.raises(FencedError):
                 await one.get_row("table", moved, b"k")
             if (get_row_nowait := one.get_row_nowait) is not None:
                 with pytest.raises(FencedError):

@@ -78,7 +78,7 @@ async def test_every_private_member_that_the_adapter_uses_exists(
         (MetadataRequest([]), "_allow_auto_topic_creation"),
         (producer, "_closed _message_accumulator _sender _txn_manager"),
         (TransactionManager(None, 0), "_pending_txn_offsets _pid_and_epoch _pid_waiter _sequence_numbers"),
-        (accumulator, "_append_batch _batch_ttl _batches _compression_type _pending_batches"),
+        (accumulator, "_append_batch _batch_ttl _batches _compression_type _pending_batches _pop_batch"),
         (builder, "_builder _relative_offset"),
         (batch, "_drain_waiter"),
         (consumer, "_client _coordinator _fetcher _request_timeout_ms _subscription"),
