@@ -21,6 +21,7 @@ from sixfold_events.errors import EventDataError, parse_validation_error, to_dat
 from sixfold_events.event import Event, EventDefinitionError, get_encrypted_fields
 
 _TOO_DEEP = "nested too deeply; expected an event's fields, a few levels deep"
+_ENVELOPE_PREFIX = b'{"schema"'
 
 
 class JsonError(EventDataError):
@@ -107,6 +108,7 @@ class JsonCodec:
         self._encode = msgspec.json.Encoder(enc_hook=models.enc_hook).encode
         self._has_models = models.has_models(cls)
         self._has_aliases = _has_aliases(cls, set())
+        self._has_payload_field = "payload" in _get_field_names(cls).types
         self._encrypted = next(iter(get_encrypted_fields(cls)), None)
 
     def encode(self, event: Event) -> bytes:
@@ -123,6 +125,8 @@ class JsonCodec:
         """Decodes an event. Raises EventDataError for a missing or invalid field, and JsonError for invalid JSON."""
         if self._encrypted is not None:
             raise EventDataError("an encrypted field, which exists only in Avro, found JSON", field=self._encrypted)
+        if type(data) is bytes and data.startswith(_ENVELOPE_PREFIX) and not self._has_payload_field:
+            _reject_envelope(self.cls, data)
         try:
             if self._has_aliases:
                 return models.from_json_data(_resolve_aliases(parse(bytes(data)), self.cls), self.cls)
@@ -133,6 +137,15 @@ class JsonCodec:
             raise JsonError(f"not valid JSON: {error}") from error
         except RecursionError as error:
             raise JsonError(_TOO_DEEP) from error
+
+
+def _reject_envelope(cls: type[Event], data: bytes) -> None:
+    """Raises EventDataError for Kafka Connect's envelope, which a class with defaults would read as an empty event."""
+    if parse(data).keys() == {"schema", "payload"}:
+        raise EventDataError(
+            f"expected the fields of {cls.__event__.type}, found Kafka Connect's envelope with `schema` and `payload`; "
+            "set value.converter.schemas.enable=false in the connector, or declare the field `payload`"
+        )
 
 
 @functools.cache

@@ -425,3 +425,20 @@ def test_a_class_that_its_message_does_not_fit_is_rejected_with_the_fix() -> Non
         TypeRegistry([Sealed])
     with pytest.raises(EventDefinitionError, match="the class that protoc generated"):
         types.new_class("Odd", (Event,), {"format": orders_pb2})
+
+
+class Remark(Event, topic="notes", format="json"):
+    text: str = ""
+
+
+class Enveloped(Event, topic="enveloped", format="json"):
+    payload: dict[str, str]
+
+
+def test_the_envelope_of_kafka_connect_is_not_read_as_an_empty_event() -> None:
+    value = b'{"schema":{"type":"struct"},"payload":{"text":"a"}}'
+    registry = TypeRegistry([Remark, Enveloped])
+    with pytest.raises(DecodeError, match=r"found Kafka Connect's envelope.*schemas\.enable=false"):
+        registry.decode_as(Remark, value)
+    assert registry.decode_as(Enveloped, value) == Enveloped(payload={"text": "a"})
+    assert registry.decode_as(Remark, b'{"schema":"v1","text":"a"}') == Remark(text="a")
