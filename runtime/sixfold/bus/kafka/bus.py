@@ -228,8 +228,9 @@ class KafkaBus:
         client = await self._reader.get_client()
         with connection.translate_errors(self._bootstrap, "checking for open transactions"):
             async with pacing.timeout(client, self._settings.request_timeout_s):
-                readable = await offsets.fetch_end_offsets(client, partitions)
+                # In the other order, any record that arrives between the requests would count as blocked.
                 written = await offsets.fetch_high_watermarks(client, partitions)
+                readable = await offsets.fetch_end_offsets(client, partitions)
         return {p: written[p] - readable[p] for p in partitions if written[p] > readable[p]}
 
     async def _list_partitions(self, topics: Sequence[str]) -> list[TopicPartition]:

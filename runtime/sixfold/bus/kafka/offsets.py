@@ -46,13 +46,12 @@ async def offsets_for_times(client: Any, partitions: Mapping[TopicPartition, int
 
     `partitions` has that time in milliseconds for each partition. Without such a record, the result is the end offset.
     """
-    kafka_offsets = await client.offsets_for_times(
-        {admin.to_kafka_partition(p): timestamp_ms for p, timestamp_ms in partitions.items()}
-    )
-    offsets = {TopicPartition(p.topic, p.partition): entry.offset for p, entry in kafka_offsets.items() if entry}
-    if len(offsets) < len(partitions):
-        offsets.update(await fetch_end_offsets(client, [p for p in partitions if p not in offsets]))
-    return offsets
+    # An end that is read after the search could lie behind a record that the search did not see.
+    ends = await fetch_end_offsets(client, partitions)
+    # In this request, negative times have other meanings: -1 selects the end.
+    times_ms = {admin.to_kafka_partition(p): max(0, timestamp_ms) for p, timestamp_ms in partitions.items()}
+    entries = await client.offsets_for_times(times_ms)
+    return ends | _convert_keys({p: entry.offset for p, entry in entries.items() if entry})
 
 
 async def resolve_start_offsets(

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import OFFSET_METADATA_CHARS_MAX, TopicPartition
-from sixfold.bus.kafka import leader_epochs, positions, start_positions
+from sixfold.bus.kafka import leader_epochs, offsets, positions, start_positions
 from sixfold.bus.kafka.admin import CommittedOffset
 from sixfold.bus.kafka.positions import LogVersion, StoredPosition
 from sixfold.testing import ManualClock
@@ -72,3 +72,17 @@ def test_a_rejected_epoch_is_not_taken_for_an_offset_out_of_range() -> None:
     assert (tracker.check_response(PARTITION, 4, fenced), tracker.rejected) == (out_of_range, {PARTITION})
     assert (tracker.check_response(PARTITION, 3, 0), tracker.rejected) == (not_leader, {PARTITION})
     assert (tracker.check_response(PARTITION, 4, out_of_range), tracker.rejected) == (out_of_range, set())
+
+
+async def test_a_start_at_a_time_includes_a_record_that_arrives_between_the_requests() -> None:
+    class Client:
+        end = 5
+
+        async def end_offsets(self, partitions: list[Any]) -> dict[Any, int]:
+            return dict.fromkeys(partitions, self.end)
+
+        async def offsets_for_times(self, times_ms: dict[Any, int]) -> dict[Any, None]:
+            self.end += 1  # just after the search has found nothing
+            return dict.fromkeys(times_ms)
+
+    assert await offsets.offsets_for_times(Client(), {PARTITION: 1000}) == {PARTITION: 5}
