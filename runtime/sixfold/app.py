@@ -96,8 +96,8 @@ class App:
 
     @property
     def event_classes(self) -> tuple[type[Event], ...]:
-        """The classes of `events`, and those that the functions consume, emit and reply with."""
-        used = (cls for function in self.functions for cls in (*function.on, *function.emits, *function.replies))
+        """The classes of `events`, and those that the functions consume, read, emit and reply with."""
+        used = (cls for function in self.functions for cls in function.event_classes)
         return tuple(dict.fromkeys([*used, *cast("Sequence[type[Event]]", self.events)]))
 
     def client(

@@ -86,7 +86,7 @@ class Catalog:
         """The user's functions, which belong to no capability."""
         self.client_events = tuple(events)
         """The classes in `App(events=…)`, which the user's clients publish."""
-        used = (cls for function in self.user_functions for cls in (*function.on, *function.emits, *function.replies))
+        used = (cls for function in self.user_functions for cls in function.event_classes)
         self.user_events = tuple(dict.fromkeys([*used, *self.client_events]))
         """The event classes of the user's functions and clients."""
 
@@ -349,12 +349,12 @@ def find_functions(module: types.ModuleType) -> tuple[AnyFunction, ...]:
 
 
 def load_events(capability: Capability) -> tuple[type[Event], ...]:
-    """Returns the event classes in the capability's modules, and those that its functions consume or emit."""
+    """Returns the event classes in the capability's modules, and those that its functions use."""
     classes: dict[type[Event], None] = {}
     for module in capability.events:
         for value in vars(resolve(module)).values():
             if is_event_class(value):
                 classes[value] = None
     for function in load_functions(capability):
-        classes.update(dict.fromkeys((*function.on, *function.emits)))
+        classes.update(dict.fromkeys(function.event_classes))
     return tuple(classes)

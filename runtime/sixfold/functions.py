@@ -347,6 +347,11 @@ class Function(Generic[P, R]):
         return self.name + BY_KEY_SUFFIX
 
     @property
+    def event_classes(self) -> tuple[type[Event], ...]:
+        """The classes that its process must know to decode and encode the function's events."""
+        return (*self.on, *self.emits, *self.replies, *self.reads)
+
+    @property
     def output_topics(self) -> tuple[str, ...]:
         """Topics of the events that the function emits, without duplicates."""
         return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits))

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar, overload
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, Cleanup, TopicPartition, TopicSpec
-from sixfold.bus.reader import TopicView
+from sixfold.bus.reader import TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
@@ -136,7 +136,8 @@ class Process:
         """
         bus = self.require_bus()
         spec = (await bus.topics([topic])).get(topic)
-        if spec is None or not (await bus.offsets(TopicPartition(topic, 0))).end:
+        partitions = [] if spec is None else [TopicPartition(topic, index) for index in range(spec.partitions)]
+        if spec is None or not any((await end_offsets(bus, partitions)).values()):
             raise IncompleteViewError(
                 f"expected records in the topic {topic}, found none; check that {bus.url} is the system's bus"
             )

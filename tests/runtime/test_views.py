@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 
-from sixfold import Event
-from sixfold.bus import TopicSpec, reader
+import msgspec
+from tests.support import naming
+
+from sixfold import App, Context, Event, function
+from sixfold import clock as clocks
+from sixfold.bus import Bus, NewRecord, TopicSpec, reader
+from sixfold.bus.base import Cleanup
+from sixfold.catalog import load_catalog
+from sixfold.process import Process
 from sixfold.testing import Harness
+from sixfold_events.type_registry import TypeRegistry
 
 TOPIC = TopicSpec(name="views.prices", partitions=1)
 
@@ -57,3 +66,54 @@ async def test_all_partitions_are_read() -> None:
         prices = await harness.process.view("views.keyed", Prices)
         assert len(events) == 30
         assert sorted(prices.cents) == list(range(30))
+
+
+async def test_a_handler_can_view_the_types_in_reads() -> None:
+    cents: list[int] = []
+
+    @function(on=KeyedPriceSet, reads=PriceSet)
+    async def compare(event: KeyedPriceSet, ctx: Context) -> None:
+        cents.extend((await ctx.process.view(TOPIC.name, Prices)).cents)
+
+    assert PriceSet in App("shop", functions=[compare]).event_classes
+    assert PriceSet in load_catalog([compare]).user_events
+    async with Harness(compare, topics=[TOPIC]) as harness:
+        await harness.publish(PriceSet(cents=1))
+        await harness.publish(KeyedPriceSet(item="a", cents=2))
+        await harness.until_idle()
+    assert cents == [1]
+
+
+async def test_views_read_added_partitions_and_apply_a_moved_key_in_order(
+    bus: Bus, names: naming.Names, tmp_path: Path
+) -> None:
+    """The records are those of another producer, without headers."""
+    spec = TopicSpec(name=names("stock"), partitions=2, cleanup=Cleanup.COMPACT)
+    start_ms = clocks.now_ms(clocks.SystemClock())
+
+    class Counted(Event, topic=spec.name, format="json"):
+        count: int
+
+    class Counts(list[int]):
+        def apply(self, event: Event) -> None:
+            assert isinstance(event, Counted)
+            self.append(event.count)
+
+    async def publish(count: int, partition: int) -> None:
+        value = b'{"count": %d}' % count
+        await bus.publish([NewRecord(spec.name, value, b"key", partition=partition, timestamp_ms=start_ms + count)])
+
+    await bus.create_topics([spec])
+    process = Process(name="test", data_dir=tmp_path, registry=TypeRegistry([Counted]), bus=bus)
+    try:
+        await publish(0, partition=1)
+        assert await process.read_complete_view(spec.name, Counts) == [0]
+        await bus.alter_topic(msgspec.structs.replace(spec, partitions=4))
+        for count, partition in enumerate((1, 3, 0, 2, 1, 3), start=1):
+            await publish(count, partition)
+        assert await process.view(spec.name, Counts) == list(range(7))
+        counts = Counts()
+        await reader.read_once(bus, process.registry, spec.name, counts.apply)
+        assert counts == list(range(7))
+    finally:
+        await process.resources.close()

@@ -89,10 +89,10 @@ def get_type_hint(record: Record) -> str:
 def decode(registry: TypeRegistry, record: Record) -> Event:
     """Decodes the event in a record that is not verified yet. Raises DecodeError.
 
-    A record whose type was copied has the only type of its topic.
+    A record whose type is missing or was copied has the only type of its topic.
     """
     verified = verify(record)
-    if verified is record or cloudevents.parse_attributes(verified.headers, value=record.value).type:
+    if cloudevents.parse_attributes(verified.headers, value=record.value).type:
         return registry.decode(record.value, verified.headers)
     hinted = registry.get_class(get_type_hint(verified))
     classes = [cls for cls in registry.classes.values() if cls.__event__.topic == record.topic]
@@ -100,8 +100,8 @@ def decode(registry: TypeRegistry, record: Record) -> Event:
         classes = [hinted]
     if len(classes) != 1:
         raise DecodeError(
-            f"expected one event type for {record.topic}, found {len(classes)}, and the record's header ce_type was "
-            "copied from another record; its producer must set ce_type"
+            f"expected one event type for {record.topic}, found {len(classes)}, and the record's header ce_type is "
+            "missing or was copied from another record; its producer must set ce_type"
         )
     return registry.decode_as(classes[0], record.value, verified.headers)
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 
 import structlog
@@ -16,7 +18,7 @@ from sixfold import clock as clocks
 from sixfold.bus import binding, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.single_flight import SingleFlightLock
-from sixfold_events import DecodeError, Event
+from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.type_registry import TypeRegistry
 
 # Reading up to the current end: returns all records or raises, on both back ends.
@@ -108,19 +110,67 @@ async def follow(consumer: Consumer) -> AsyncGenerator[list[Record], None]:
             yield records
 
 
+class _PartitionMerger:
+    """Passes the records of a topic to `on_record`: those of one partition by offset, and otherwise by time.
+
+    After partitions were added, a key can have records in two of them. Only their times tell which one is the newest.
+    """
+
+    def __init__(self, on_record: Callable[[Record], None]) -> None:
+        self._on_record = on_record
+        self._queues: defaultdict[int, deque[Record]] = defaultdict(deque)
+        """Fetched records by partition number. After a failed read, they wait for the next one."""
+
+    async def read(
+        self, consumers: Mapping[TopicPartition, Consumer], ends: Mapping[TopicPartition, int], stalled_s: float
+    ) -> None:
+        """Reads each partition with its consumer, up to its offset in `ends`. Raises the errors of `read_to_end`."""
+        unread = {tp.partition: end for tp, end in ends.items() if consumers[tp].position(tp) < end}
+        for consumer in dict.fromkeys(consumers.values()):
+            own_ends = {tp: end for tp, end in ends.items() if consumers[tp] is consumer}
+            async for records in read_to_end(consumer, own_ends, stalled_s=stalled_s):
+                last = records[-1]
+                self._queues[last.partition] += records
+                if last.offset + 1 >= unread.get(last.partition, 0):
+                    unread.pop(last.partition, None)
+                self._release(unread)
+        self._release({})
+
+    def _release(self, unread: Mapping[int, int]) -> None:
+        """Passes on records until the next one may be an unfetched record of a partition in `unread`."""
+        if not all(self._queues[number] for number in unread):
+            return
+        heads = [_build_sort_key(queue[0]) for queue in self._queues.values() if queue]
+        heapq.heapify(heads)
+        while heads:
+            _, number = heapq.heappop(heads)
+            queue = self._queues[number]
+            self._on_record(queue.popleft())
+            if queue:
+                heapq.heappush(heads, _build_sort_key(queue[0]))
+            elif number in unread:
+                return
+
+
+def _build_sort_key(record: Record) -> tuple[int, int]:
+    return cloudevents.get_time_us(record.headers, record.timestamp_ms), record.partition
+
+
 async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callable[[Event], None]) -> None:
     """Passes the events of `topic` to `apply`, from its start to its current end.
 
-    Events are in order within each partition, and so for each key. Logs and skips invalid records. Raises BusError.
+    Events are in order within each partition, and otherwise by time. Logs and skips invalid records. Raises BusError.
     """
     partitions = await list_partitions(bus, topic)
     ends = await end_offsets(bus, partitions)
     if not any(ends.values()):
         return
+
+    def on_record(record: Record) -> None:
+        _apply_record(registry, record, apply)
+
     async with bus.assign(partitions, start=EARLIEST) as consumer:
-        async for records in read_to_end(consumer, ends):
-            for record in records:
-                _apply_record(registry, record, apply)
+        await _PartitionMerger(on_record).read(dict.fromkeys(partitions, consumer), ends, STALL_TIMEOUT_S)
 
 
 def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event], None]) -> bool:
@@ -144,8 +194,8 @@ def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event
 class TopicView:
     """Passes every event of `topic` to `apply` once.
 
-    It reads the partitions that the topic has at the first update. Events are in order within each partition, and so
-    for each key.
+    It also reads partitions that are added later. Events are in order within each partition. Those of one update are
+    otherwise ordered by time.
     """
 
     def __init__(
@@ -170,13 +220,14 @@ class TopicView:
         """Whether the topic has lost events that were applied. A state that must equal the topic needs a new view."""
         self._on_tombstone = on_tombstone
         self._topic = topic
-        self._partitions: list[TopicPartition] = []
         self._bus = bus
         self._registry = registry
         self._clock = clock
         self._apply = apply
         self._stalled_s = stalled_s
-        self._consumer: Consumer | None = None
+        self._consumers: dict[TopicPartition, Consumer] = {}
+        """Added partitions get a further consumer, because a new one could not detect a truncation of the others."""
+        self._merger = _PartitionMerger(self._read)
         self._lock = SingleFlightLock()
         self._updated_s = float("-inf")
 
@@ -184,7 +235,7 @@ class TopicView:
         """Updates this view with all events that were published to its topic until now.
 
         Does nothing if the last update was less than `age_s_max` seconds ago. Raises BusUnavailableError if not all
-        events could be read. Those that were read have been applied.
+        events could be read. The next call continues from there.
         """
         called_s = self._clock.monotonic()
         if called_s - self._updated_s < age_s_max:
@@ -193,17 +244,23 @@ class TopicView:
             if called_s - self._updated_s < age_s_max:  # callers that waited together share one read
                 return
             started_s = self._clock.monotonic()
-            if self._consumer is None:
-                self._partitions = await list_partitions(self._bus, self._topic)
-                consumer = self._bus.assign(self._partitions, start=EARLIEST)
-                self._consumer = await consumer.__aenter__()
-            until = await end_offsets(self._bus, self._partitions)
-            if await self._consumer.pop_truncations():
-                self.has_lost_records = True
-            async for records in read_to_end(self._consumer, until, stalled_s=self._stalled_s):
-                for record in records:
-                    self._read(record)
+            if added := await self._list_added_partitions():
+                consumer = await self._bus.assign(added, start=EARLIEST).__aenter__()
+                self._consumers |= dict.fromkeys(added, consumer)
+            ends = await end_offsets(self._bus, self._consumers)
+            for consumer in dict.fromkeys(self._consumers.values()):
+                if await consumer.pop_truncations():
+                    self.has_lost_records = True
+            await self._merger.read(self._consumers, ends, self._stalled_s)
             self._updated_s = started_s
+
+    async def _list_added_partitions(self) -> list[TopicPartition]:
+        """Returns the partitions that have no consumer yet."""
+        if not self._consumers:
+            return await list_partitions(self._bus, self._topic)
+        counts = await self._bus.count_partitions([self._topic])
+        numbers = range(len(self._consumers), counts.get(self._topic, 0))
+        return [TopicPartition(self._topic, number) for number in numbers]
 
     def _read(self, record: Record) -> None:
         if _apply_record(self._registry, record, self._apply):
@@ -214,7 +271,7 @@ class TopicView:
             self._on_tombstone(record.key.decode(errors="surrogateescape"))
 
     async def close(self) -> None:
-        """Closes the consumer."""
-        if self._consumer is not None:
-            await self._consumer.__aexit__(None, None, None)
-            self._consumer = None
+        """Closes the consumers."""
+        for consumer in dict.fromkeys(self._consumers.values()):
+            await consumer.__aexit__(None, None, None)
+        self._consumers = {}

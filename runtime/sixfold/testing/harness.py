@@ -249,9 +249,7 @@ class Harness:
         """A `ManualClock` by default; on Kafka the system's clock; in a simulation a `VirtualClock`."""
         self._directory = tempfile.TemporaryDirectory(prefix="sixfold-") if data_dir is None else None
         self.data_dir = data_dir or Path(cast("tempfile.TemporaryDirectory[str]", self._directory).name)
-        classes = dict.fromkeys(
-            [*events, *(cls for function in functions for cls in (*function.on, *function.emits, *function.replies))]
-        )
+        classes = dict.fromkeys([*events, *(cls for function in functions for cls in function.event_classes)])
         self.event_classes = tuple(classes)
         self._topics = {
             **{cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes},

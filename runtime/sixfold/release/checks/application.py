@@ -33,7 +33,7 @@ class Checks:
                 problem = f"two functions are named {function.name}; rename one with name="
                 raise DuplicateFunctionError(add_position(problem, locate_function(function)))
         self.topology = Topology(self._functions)
-        self.registry = TypeRegistry(cls for function in self._functions for cls in (*function.on, *function.emits))
+        self.registry = TypeRegistry(cls for function in self._functions for cls in function.event_classes)
         self._consumers = [function for function in self._functions if function.topics or function.topic_patterns]
         self._owners = {item.workflow.name: item for item in self._functions if isinstance(item, WorkflowFunction)}
         self._usages = events.list_usages(self._functions)
