@@ -140,6 +140,7 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     partition: int
     offset: int
     timestamp_ms: int
+    """Unix milliseconds. On Kafka, it is negative if the producer gave the record no timestamp."""
     key: bytes | None
     value: bytes | None
     """None is a tombstone."""

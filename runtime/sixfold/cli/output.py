@@ -42,7 +42,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
         "id": attributes.id or f"{record.topic}-{record.partition}-{record.offset}",
         "type": attributes.type or "unknown",
         "source": attributes.source or "unknown",
-        "time": format_time(record.timestamp_ms),
+        "time": None if record.timestamp_ms < 0 else format_time(record.timestamp_ms),
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
@@ -74,7 +74,7 @@ def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
     """Formats a record as one line: time, position, key, type, data. Control characters are escaped."""
     cloud_event = record_to_json(record, registry)
     line = Text(overflow="ignore", no_wrap=True)
-    line.append(f"{cloud_event['time']} ", style="dim")
+    line.append(f"{cloud_event['time'] or '(no timestamp)'} ", style="dim")
     line.append(f"{record.topic}:{record.partition}:{record.offset} ", style="cyan")
     if record.key is not None:
         line.append(f"{escape_control(_decode_text(record.key))} ", style="magenta")

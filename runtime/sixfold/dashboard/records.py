@@ -138,7 +138,7 @@ async def render_events(process: Process, title: str, records: Sequence[Record],
         event = await record_to_json(process, record)
         rows.append(
             (
-                Time(record.timestamp_ms),
+                None if record.timestamp_ms < 0 else Time(record.timestamp_ms),
                 shorten(event["type"]),
                 shorten(event.get("partitionkey", "")),
                 format_data(event),

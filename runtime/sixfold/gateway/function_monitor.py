@@ -153,10 +153,11 @@ class FunctionMonitor:
         for name, lag in lags.items():
             read_stamps = [stamps[position] for position in positions[name] if position in stamps]
             timestamps = [stamp for stamp in read_stamps if stamp is not None]
-            unread = len(read_stamps) < len(positions[name])
+            ages_s = [max(0.0, (now_ms - stamp) / 1000) for stamp in timestamps if stamp >= 0]
+            is_age_unknown = bool(timestamps) or len(read_stamps) < len(positions[name])
             backlogs[name] = Backlog(
                 lag=sum(lag.values()),
-                age_s=max(0.0, (now_ms - min(timestamps)) / 1000) if timestamps else None if unread else 0.0,
+                age_s=max(ages_s, default=None if is_age_unknown else 0.0),
                 waiting=bool(timestamps),
                 committed=sum(committed[name].values()),
             )

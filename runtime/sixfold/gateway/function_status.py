@@ -88,7 +88,7 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
 
     lag: int
     age_s: float | None
-    """Age of the oldest record; None if it was not read."""
+    """Age of the oldest record; None if it was not read, or has no timestamp."""
     waiting: bool
     """Whether there is a readable record. If not, the lag consists of open transactions or offsets without records."""
     committed: int

@@ -39,7 +39,7 @@ class OldestRecordTimes:
         """Returns the time (Unix ms) of the first record at or after each `positions` position; None if there is none.
 
         A call reads a limited number of partitions, for a limited time. A position that it could not read keeps
-        its last time, or is omitted.
+        its last time, or is omitted. The time is negative if the record has no timestamp.
         """
         now_s = self._clock.monotonic()
         cached = {position: cache_entry for position, cache_entry in self._cache.items() if position in positions}

@@ -60,7 +60,8 @@ def to_node(record: Record) -> Node:
     if not is_dead_letter:  # its headers were verified before, and it may have been stored without its value
         record = binding.verify(record)
     attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
-    node = Node(kind="event", time_ms=record.timestamp_ms, record=record, correlation_id=attributes.correlation_id)
+    time_ms = None if record.timestamp_ms < 0 else record.timestamp_ms
+    node = Node(kind="event", time_ms=time_ms, record=record, correlation_id=attributes.correlation_id)
     original = record
     if record.topic.endswith(".retry") and (retried := retry.parse_retry_record(record)).record is not record:
         original = retried.record

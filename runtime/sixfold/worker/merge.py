@@ -11,7 +11,8 @@ records need one request for each fetch, and a backlog needs only a few. The end
 not enough, because the responses of different brokers have different ages.
 
 The merger never waits for a time or for a record that does not exist yet. So a timestamp in the future delays its
-partition only while the other topics have records.
+partition only while the other topics have records. A record without a timestamp sorts first, so it directly follows
+the record before it in its partition.
 
 The retry topic and the topic of schedules are not merged. Their records have no place among the events of a key, so
 they neither wait nor make others wait.
@@ -99,6 +100,7 @@ class _InputGroup:
         """The inputs by the rank of their topic."""
         self.awaited: list[_Input] = []
         """The inputs that may have a record before the earliest held one."""
+        self._has_reported_missing_time = False
 
     def update_inputs(self) -> None:
         """Follows the worker's assignment. Drops the records of revoked partitions; the next owner fetches them."""
@@ -124,6 +126,20 @@ class _InputGroup:
             _HeldRecord(get_time_us(item.record.headers, item.record.timestamp_ms), rank, number, item)
             for item in items
         ]
+        if not self._has_reported_missing_time:
+            self._report_missing_time(records)
+
+    def _report_missing_time(self, records: Sequence[Record]) -> None:
+        for record in records:
+            if record.timestamp_ms < 0:
+                self._has_reported_missing_time = True
+                structlog.get_logger().warning(
+                    "a record has no timestamp, so it may overtake earlier events of other topics; let the producer set "
+                    "timestamps, or give the topic message.timestamp.type=LogAppendTime",
+                    action="merge.no_timestamp",
+                    record=f"{record.topic}:{record.partition}:{record.offset}",
+                )
+                return
 
     @property
     def has_records(self) -> bool:

@@ -3,6 +3,7 @@
 A record inherits the origin in its header only if an awaited function wrote it. Any other record is an outside record.
 Its time is at least that of the outside record before it in the partition. This time is the partition's floor. So
 offsets decide the order within a partition, whatever the producers' clocks say. The floor is committed with the offset.
+A record without a timestamp gets the floor, too. If that is still 0, a time-ordered function rejects the record.
 """
 
 from __future__ import annotations

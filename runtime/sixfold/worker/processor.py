@@ -208,6 +208,8 @@ class Processor(abc.ABC):
         retried = self._unwrap_retry(record)
         # The age of a redriven record starts at its redrive, which was requested in spite of its age.
         since_ms = record.timestamp_ms if retried.redrives else retried.record.timestamp_ms
+        if since_ms < 0:  # a record without a timestamp has no known age
+            return 0.0
         return (clocks.now_ms(self._process.clock) - since_ms) / 1000
 
     def _cancel_breaker_call(self) -> None:

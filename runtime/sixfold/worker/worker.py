@@ -469,7 +469,7 @@ class Worker:
         clock = self._process.clock
         ready = self._dispatcher.list_ready_records()
         release_s = clock.now() - (0.0 if self._time is None else self._time.delay_ms / 1000)
-        delays_s = [release_s - item.record.timestamp_ms / 1000 for item in ready]
+        delays_s = [release_s - item.record.timestamp_ms / 1000 for item in ready if item.record.timestamp_ms >= 0]
         numbers = {item.partition.tp.partition for item in ready} | self._dispatcher.list_running_partitions()
         due_times_s = () if self._extension is None else self._extension.list_due_times_s()
         overdue_s = [clock.monotonic() - due_s for due_s in due_times_s if due_s < clock.monotonic()]

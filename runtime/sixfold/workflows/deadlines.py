@@ -16,7 +16,8 @@ from sixfold.workflows.store import Head, Pending
 
 def compute_published_ms(message: Message, record: Record, now_ms: int) -> int:
     """Returns when a signal was published. Its producer's clock may be ahead, so each later time is a limit."""
-    return min(message.source_ms or record.timestamp_ms, record.timestamp_ms, now_ms)
+    timestamps_ms = [time_ms for time_ms in (message.source_ms, record.timestamp_ms) if time_ms > 0]
+    return min([*timestamps_ms, now_ms])
 
 
 class HeldSignals:

@@ -55,7 +55,7 @@ class Message(Event):
     data: bytes = b""
     """The encoded event or result."""
     source_ms: int = 0
-    """For a copy of an event: the timestamp of the original. 0 if this message is the original."""
+    """For a copy of an event: the timestamp of the original, or -1 if it has none. 0 if this message is the original."""
     history_id: str = ""
     """For a timer, an attempt or a child: the history with its command. Other histories of the run's id ignore it."""
     number: int = 0

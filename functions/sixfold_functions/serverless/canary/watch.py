@@ -245,6 +245,6 @@ async def _measure_delays(
     positions = {(partition, committed.get(partition, -1)) for partition, lag in lags.items() if lag}
     delays_s = {partition.partition: 0.0 for partition in lags}
     for (partition, _), timestamp_ms in (await oldest.get_timestamps(positions)).items():
-        if timestamp_ms is not None:
+        if timestamp_ms is not None and timestamp_ms >= 0:
             delays_s[partition.partition] = max(delays_s[partition.partition], (now_ms - timestamp_ms) / 1000)
     return delays_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from sixfold import errors, origin
-from sixfold.bus.base import BusError
+from sixfold.bus.base import BusError, Record
 from sixfold.effects import Effects
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
@@ -28,6 +28,8 @@ class TimeOrderedProcessor(RecordProcessor):
         sequencer = item.partition.state.progress
         assert isinstance(sequencer, Sequencer)
         time_ms = origin.get_time_us(item.record.origin) // 1000
+        if not time_ms:
+            _check_has_time(item.record)
         try:
             while (due_ms := await self._triggers.find_next_due_ms(sequencer)) is not None and due_ms <= time_ms:
                 if not item.partition.accepting or self.stopped():
@@ -39,3 +41,17 @@ class TimeOrderedProcessor(RecordProcessor):
         for table, _ in results.rows:
             sequencer.windows_due_ms.pop(table, None)
         return results
+
+
+def _check_has_time(record: Record) -> None:
+    """Raises PermanentError if the origin of `record` has the time 0 only because a timestamp is missing."""
+    if not origin.is_outside(record.origin):
+        problem = "an event whose cause has no timestamp"
+    elif record.timestamp_ms < 0:
+        problem = "a record without a timestamp"
+    else:
+        return
+    raise errors.PermanentError(
+        f"a time-ordered function needs the time of each event, found {problem}, and no earlier time in that "
+        "partition; let the producer set timestamps, or give its topic message.timestamp.type=LogAppendTime"
+    )
