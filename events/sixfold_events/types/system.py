@@ -78,6 +78,8 @@ class FunctionReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this process only waits for its events, and then starts a worker."""
     problem: str = ""
     """Only for an event source mapping: why its last batch has failed, or why a batch waits."""
+    is_waiting: bool = False
+    """Whether its worker waits as declared: for a handler, a retry, a permit, a batch or the time of an event."""
 
 
 class CountReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +91,7 @@ class CountReport(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
-class ProcessMetricsReported(Event, topic="system.processes", key="process", version=7):
+class ProcessMetricsReported(Event, topic="system.processes", key="process", version=8):
     """Metrics of a process that runs functions or the gateway.
 
     Sent after changes, at most every few seconds, and at least every 20 seconds. A process without reports for a longer

@@ -85,7 +85,6 @@ class FunctionMonitor:
                     backlogs,
                     self._stall_detector,
                     clock.monotonic(),
-                    {name: function.timeout_s for name, function in self._catalog.functions.items()},
                     await self._read_paused(),
                 )
                 self._cached = (clock.monotonic(), statuses, lags)
@@ -194,10 +193,12 @@ class FunctionMonitor:
                 spec = (await event_bus.topics([topic])).get(topic)
                 if spec is not None:
                     partitions = [bus.TopicPartition(topic, index) for index in range(spec.partitions)]
+                    ends = await reader.end_offsets(event_bus, partitions)
                     async with event_bus.assign(partitions, start=self._select_start()) as consumer:
                         async for records in reader.follow(consumer):
                             for record in records:
-                                self._add_report(record)
+                                end = ends[partitions[record.partition]]
+                                self._add_report(record, is_history=record.offset < end)
             except errors.SixfoldError as error:
                 structlog.get_logger().warning(
                     "cannot read process reports; will be retried", action="reports_interrupted", error=str(error)
@@ -210,7 +211,7 @@ class FunctionMonitor:
             return bus.EARLIEST
         return bus.Start("timestamp", clocks.now_ms(self._process.clock) - _RECENT_REPORTS_MS)
 
-    def _add_report(self, record: bus.Record) -> None:
+    def _add_report(self, record: bus.Record, *, is_history: bool) -> None:
         clock = self._process.clock
         with contextlib.suppress(DecodeError):
             report = self._process.registry.decode_as(ProcessMetricsReported, record.value, record.headers)
@@ -219,7 +220,7 @@ class FunctionMonitor:
             if self.is_scoped:
                 functions = [entry for entry in report.functions if entry.function in self._catalog.functions]
                 report = msgspec.structs.replace(report, functions=functions)
-            self.reports.add(report, clock.monotonic(), clocks.now_ms(clock))
+            self.reports.add(report, clock.monotonic(), clocks.now_ms(clock), is_history=is_history)
 
 
 async def _list_topics(event_bus: Bus) -> set[str]:

@@ -2,8 +2,8 @@
 
 A function is unhealthy in three cases. `halted`: it cannot run until a person acts. `gone`: the process that ran it
 stopped responding, and no other one runs it. `stalled`: there are unhandled records, and nothing has moved for a
-minute. Waiting for a handler within its time limit, for a retry, a permit or a circuit breaker does not count as
-stalled. Neither does a slow commit or restore that advances. An event source mapping may retry or wait without a limit,
+minute. The time in which a worker reports that it waits as declared (`FunctionReport.is_waiting`) does not count.
+Neither does a slow commit or restore that advances. An event source mapping may retry or wait without a limit,
 so it is `stalled` as soon as a problem holds up its records.
 
 A time-ordered function is `waiting` while its time stands still. It counts as healthy: it works, the cause is upstream,
@@ -103,10 +103,11 @@ class ProcessReports:
     _previous: dict[str, ProcessMetricsReported] = field(default_factory=dict)
     _received_at_s: dict[str, float] = field(default_factory=dict)
 
-    def add(self, report: ProcessMetricsReported, now_s: float, now_ms: int) -> None:
+    def add(self, report: ProcessMetricsReported, now_s: float, now_ms: int, *, is_history: bool = False) -> None:
         """Stores `report` as the newest one of its process. `now_s` is monotonic time, `now_ms` is Unix time.
 
-        The first report that is read from a process may be old. So its arrival time is taken from its own timestamp.
+        `is_history` means that the report was stored before the reading began. Such a report, and the first one of a
+        process, counts at its own time. Others count at their arrival, because the process's clock may be behind.
         """
         previous = self.newest.get(report.process)
         if previous is not None and previous.started_at_ms == report.started_at_ms:
@@ -114,7 +115,7 @@ class ProcessReports:
         else:
             self._previous.pop(report.process, None)  # another process with the same name, whose counters start at zero
         self.newest[report.process] = report
-        age_s = max(0.0, (now_ms - report.reported_at_ms) / 1000) if previous is None else 0.0
+        age_s = max(0.0, (now_ms - report.reported_at_ms) / 1000) if is_history or previous is None else 0.0
         self._received_at_s[report.process] = now_s - age_s
 
     def get_alive(self, now_s: float) -> list[ProcessMetricsReported]:
@@ -188,7 +189,6 @@ def compute_statuses(
     backlogs: Mapping[str, Backlog],
     detector: StallDetector,
     now_s: float,
-    timeouts_s: Mapping[str, float],
     paused: Collection[str] = (),
 ) -> list[FunctionStatus]:
     """The status of every known or running function, sorted by name. `paused` has the names of the paused ones."""
@@ -214,7 +214,7 @@ def compute_statuses(
         backlog = backlogs.get(name)
         if backlog is not None and name in paused:
             backlog = msgspec.structs.replace(backlog, waiting=False)  # the pause is no time without progress
-        status = _compute_status(name, instances, lost, backlog, detector, now_s, timeouts_s.get(name, 0.0))
+        status = _compute_status(name, instances, lost, backlog, detector, now_s)
         if name in paused and status.status != "halted":
             status = msgspec.structs.replace(status, status="paused", reason=describe_pause(name))
         recent = [reports.compute_recent(report, function_report, now_s) for report, function_report in instances]
@@ -280,7 +280,6 @@ def _compute_status(
     backlog: Backlog | None,
     detector: StallDetector,
     now_s: float,
-    timeout_s: float,
 ) -> FunctionStatus:
     function_reports = [function_report for _, function_report in instances]
     mark = (
@@ -290,19 +289,10 @@ def _compute_status(
         len(function_reports),
     )
     status, reason = summarize_reports(function_reports)
-    is_transferring = any(function_report.is_transferring for function_report in function_reports)
-    has_work = backlog is not None and backlog.waiting and status != "waiting" and not is_transferring
+    may_stand_still = any(report.is_waiting or report.is_transferring for report in function_reports)
+    has_work = backlog is not None and backlog.waiting and status != "waiting" and not may_stand_still
     stall_s = detector.measure_stall_s(name, mark, now_s, has_work=has_work)
-    allowed_s = STALL_TIMEOUT_S + (
-        max([timeout_s, *(function_report.timeout_s for function_report in function_reports)])
-        if any(function_report.running for function_report in function_reports)
-        else 0.0
-    )
-    waits = any(
-        function_report.retrying or function_report.rate_limited or function_report.breaker in ("open", "half-open")
-        for function_report in function_reports
-    )
-    if status not in ("halted", "stalled") and has_work and stall_s > allowed_s and not waits:
+    if status not in ("halted", "stalled") and stall_s > STALL_TIMEOUT_S:
         description = f"{backlog.lag if backlog else 0} unhandled records and no progress for {stall_s:.0f} s"
         status, reason = "stalled", description if function_reports else f"{description}; no process runs it"
     elif lost and not function_reports:

@@ -71,6 +71,7 @@ class Counters:
     rate_limited: int = 0
     is_sleeping: bool = False
     problem: str = ""
+    is_waiting: bool = False
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
 

@@ -565,6 +565,7 @@ class FunctionRunner:
     def update_gauges(self) -> None:
         """Updates the metrics that show the function's current state."""
         if self.worker is None:
+            self.counters.is_waiting = False
             return
         self.worker.update_gauges()
         is_successor = self.worker is not self._rejected_worker

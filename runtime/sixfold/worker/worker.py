@@ -493,12 +493,17 @@ class Worker:
             or self._committer.is_blocked
             or self._fetcher.is_bus_unavailable
             or (self._merger is not None and self._merger.is_waiting)
-            or (self._time is not None and self._time.has_waiting_records)
-            or self._dispatcher.is_waiting(self._process.clock.monotonic()),
+            or self._is_waiting_as_declared(),
             backlog=sum(partition.backlog_records for partition in partitions),
             has_uncommitted=not self._committer.is_idle(),
             is_transferring=self._consumer.is_transferring,
         )
+
+    def _is_waiting_as_declared(self) -> bool:
+        """Whether the function's declaration explains a lack of progress. The gateway then reports no stall either."""
+        if self._time is not None and self._time.has_waiting_records:
+            return True
+        return self._dispatcher.is_waiting(self._process.clock.monotonic())
 
     async def count_unread(self) -> tuple[int, bool]:
         """Number of unread records in the worker's partitions, and whether the bus responded."""
@@ -524,6 +529,7 @@ class Worker:
         """Updates the worker's gauge metrics: running handlers, circuit breaker, standby lag and pending retries."""
         self.counters.running = self._dispatcher.running
         self.counters.rate_limited = self._dispatcher.rate_limited
+        self.counters.is_waiting = self._is_waiting_as_declared()
         self.counters.breaker = self._dispatcher.breaker
         self.counters.waiting_for = "" if self._time is None else self._time.describe_wait()
         if self._timer_gate is not None:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
-from tests.runtime.gateway.conftest import LateClock, RunningGateway
+from tests.runtime.gateway.conftest import LateClock, RunningGateway, running
+from tests.runtime.sample_events import Order
 from tests.support import waiting
 
-from sixfold import bus, errors
+from sixfold import Batch, Breaker, Retry, bus, errors, topics
 from sixfold import clock as clocks
+from sixfold import function as declare_function
 from sixfold.catalog import SAMPLES, load_catalog
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import UnknownNameError
@@ -31,7 +35,7 @@ from sixfold.gateway.function_status import (
 from sixfold.gateway.routes import Gateway
 from sixfold.publisher import Publisher
 from sixfold.telemetry import metrics
-from sixfold.testing import ManualClock
+from sixfold.testing import Harness, ManualClock
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_events.types.volume import NodeStatus, VolumeStatusChanged
 
@@ -191,7 +195,7 @@ class StatusProbe:
     def status_at(self, now_s: float, backlog: Backlog, *reports: ProcessMetricsReported) -> FunctionStatus:
         for process_report in reports:
             self.reports.add(process_report, now_s, NOW_MS)
-        (status,) = compute_statuses(["f"], self.reports, {"f": backlog}, self.detector, now_s, {"f": 60.0})
+        (status,) = compute_statuses(["f"], self.reports, {"f": backlog}, self.detector, now_s)
         return status
 
 
@@ -214,20 +218,55 @@ def test_a_function_without_progress_for_a_minute_is_stalled() -> None:
 def test_a_paused_function_is_healthy_and_its_pause_is_no_stall() -> None:
     probe = StatusProbe()
     for now_s in (0, 1000):
-        (paused,) = compute_statuses(["f"], probe.reports, {"f": WORK}, probe.detector, now_s, {}, ["f"])
+        (paused,) = compute_statuses(["f"], probe.reports, {"f": WORK}, probe.detector, now_s, ["f"])
         assert (paused.status, paused.is_healthy, paused.lag) == ("paused", True, 3)
     assert probe.status_at(1001, WORK).status == "idle"
 
 
 def test_a_function_that_has_to_wait_is_not_stalled() -> None:
-    """For a retry, an open breaker, a slow commit, or a handler within its time limit."""
-    for counts in ({"retrying": 1}, {"breaker": "open"}, {"is_transferring": True}):
+    """The minute begins when the wait ends."""
+    for counts in ({"is_waiting": True}, {"is_transferring": True}):
         probe = StatusProbe()
         probe.status_at(0, WORK, report(**counts))
         assert probe.status_at(1000, WORK, report(**counts)).status == "ok"
-    probe = StatusProbe()
-    for now_s, status in ((0, "ok"), (STALL_TIMEOUT_S + 300, "ok"), (STALL_TIMEOUT_S + 301, "stalled")):
-        assert probe.status_at(now_s, WORK, report(running=1, timeout_s=300.0)).status == status
+        assert probe.status_at(1000 + STALL_TIMEOUT_S, WORK, report()).status == "ok"
+        assert probe.status_at(1001 + STALL_TIMEOUT_S, WORK, report()).status == "stalled"
+
+
+WAITS: dict[str, dict[str, Any]] = {
+    "batch": {"batch": Batch(window_s=300)},
+    "retry": {"retry": Retry(backoff_s=300, backoff_max_s=300)},
+    "breaker": {"retry": Retry(attempts_max=1), "breaker": Breaker(failure_threshold=1, reset_timeout_s=300)},
+    "handler": {"timeout_s": 300},
+    "time": {"ordering": "time", "delay_s": 300},
+}
+
+
+@pytest.mark.parametrize("cause", WAITS)
+async def test_a_worker_that_waits_as_declared_is_not_stalled(cause: str) -> None:
+    may_end = asyncio.Event()
+
+    async def handle(event: Any, ctx: Any) -> None:
+        if cause == "handler":
+            await may_end.wait()
+        elif cause in ("retry", "breaker"):
+            raise ConnectionError("no response")
+
+    waiter = declare_function(on=Order, name="f", **WAITS[cause])(handle)
+    async with Harness(waiter, allow_dead_letters=True) as harness:
+        worker = harness.worker(waiter)
+
+        def get_status() -> str:
+            worker.update_gauges()
+            current = msgspec.structs.replace(report(), functions=[worker.counters.report()])
+            probe = StatusProbe()
+            probe.status_at(0, WORK, current)
+            return probe.status_at(90, WORK, current).status
+
+        assert get_status() == "stalled", "it has no reason to wait"
+        await harness.publish(Order(number=1), Order(number=1))
+        await waiting.eventually(lambda: get_status() == "ok", "its wait is no stall")
+        may_end.set()
 
 
 def test_a_function_whose_time_stands_still_names_what_it_waits_for() -> None:
@@ -265,6 +304,25 @@ def test_an_old_report_does_not_count_as_a_heartbeat() -> None:
     probe = StatusProbe()
     assert probe.status_at(1000, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "gone"
     assert probe.status_at(1001, NOTHING, report(at_ms=NOW_MS - 120_000)).status == "ok"
+
+
+async def test_a_new_gateway_ignores_the_reports_of_a_process_that_died_long_ago(
+    tmp_path: Path, clock: LateClock
+) -> None:
+    now_ms = clocks.now_ms(clock)
+    old_report = report("dead", at_ms=now_ms - 10 * 86_400_000)
+    async with bus.open_bus("embedded:", data_dir=tmp_path) as event_bus:
+        await event_bus.create_topics([topics.REPORTS])
+        await Publisher(event_bus, source="/tests").publish(old_report, old_report, report("alive", at_ms=now_ms))
+    async with running(tmp_path, clock) as gateway:
+
+        async def list_processes() -> list[str]:
+            clock.ahead_s = min(clock.ahead_s + 1, LOST_AFTER_S / 2)
+            statuses = (await gateway.operator.get("/functions")).json()["functions"]
+            processes = [process for status in statuses if status["name"] == "f" for process in status["processes"]]
+            return processes if "alive" in processes else []
+
+        assert await waiting.eventually(list_processes, "the reports are read") == ["alive"]
 
 
 def test_the_reports_of_several_processes_are_combined() -> None:

@@ -160,7 +160,7 @@ def test_a_wait_is_visible_and_delays_no_commit_rebalance_or_stop(batch: Batch |
             reports, detector = function_status.ProcessReports(), function_status.StallDetector()
             for now_s in (0, 600):
                 reports.add(reporter.last, now_s, reporter.last.reported_at_ms)
-                (status,) = function_status.compute_statuses([], reports, backlogs, detector, now_s, {})
+                (status,) = function_status.compute_statuses([], reports, backlogs, detector, now_s)
                 assert (status.status, status.rate_limited) == ("ok", 3)
 
             started_s = harness.clock.monotonic()
