@@ -40,12 +40,16 @@ def locate_calling_user_code() -> str:
 
 
 def is_user_file(path: str) -> bool:
-    """Whether the source file `path` is outside Sixfold, the standard library and installed packages."""
-    return not path.startswith((*_FRAMEWORK_PATHS, _STDLIB)) and not _is_installed(path)
+    """Whether the source file `path` is outside Sixfold, the standard library and installed packages.
+
+    Generated code (`<string>`) and compiled extensions (`fastavro/_write.pyx`) have no absolute path.
+    """
+    return path.startswith("/") and not path.startswith((*_FRAMEWORK_PATHS, _STDLIB)) and not _is_installed(path)
 
 
 def _is_installed(path: str) -> bool:
-    return path.startswith(_SITE_PACKAGES) or "/site-packages/" in path  # a released function has two such directories
+    # A released function has two such directories, and Debian's Python uses another name.
+    return path.startswith(_SITE_PACKAGES) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 def _find_user_code(stack: Iterable[tuple[types.FrameType, int]]) -> str:
