@@ -16,7 +16,7 @@ import re
 import time
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
-from urllib.parse import quote
+from urllib.parse import quote, unquote_to_bytes
 
 from sixfold import errors
 
@@ -215,9 +215,21 @@ def verify(
     stated = signing_input.values.get("x-amz-content-sha256", body_sha256)
     if not hmac.compare_digest(stated.encode(), body_sha256.encode()):
         raise _invalid_error("X-Amz-Content-Sha256 does not match the body, which must be empty for a presigned URL")
-    expected = _compute_signature(signed, request, signing_input, body_sha256, secret)
-    if not hmac.compare_digest(expected.encode(), signed.signature.encode()):
-        raise _invalid_error("the signature does not match; check the secret, and that no proxy changes the request")
+    # AWS specifies the normalized query, but botocore signs that of a finished URL as it is. Both have one meaning.
+    for query in dict.fromkeys((_normalize_query(request.query), request.query)):
+        expected = _compute_signature(signed, request._replace(query=query), signing_input, body_sha256, secret)
+        if hmac.compare_digest(expected.encode(), signed.signature.encode()):
+            return
+    raise _invalid_error("the signature does not match; check the secret, and that no proxy changes the request")
+
+
+def _normalize_query(query: str) -> str:
+    """Decodes each name and value as the gateway reads it, with `+` for a space, and encodes it as AWS specifies."""
+    pairs = []
+    for pair in filter(None, query.split("&")):
+        name, _, value = pair.replace("+", " ").partition("=")
+        pairs.append(f"{quote(unquote_to_bytes(name), safe='')}={quote(unquote_to_bytes(value), safe='')}")
+    return "&".join(pairs)
 
 
 def build_authorization(access_key: str, secret: str, request: Request, body: bytes, service: str, region: str) -> str:

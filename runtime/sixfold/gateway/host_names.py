@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket
 from collections.abc import Mapping
@@ -23,7 +24,7 @@ class HostNames:
         """
         added = tls_settings.parse_names(environment)
         names = ("localhost", "127.0.0.1", "::1", socket.gethostname(), urlsplit(url).hostname or "", *added)
-        self._names = frozenset(name.lower() for name in names if name)
+        self._names = frozenset(filter(None, map(_normalize, names)))
 
     def has(self, host: str, address: str) -> bool:
         """Whether a `Host` header names this gateway. `address` is the local address of the connection."""
@@ -31,7 +32,9 @@ class HostNames:
         if name in self._names or name == address or name.endswith(".localhost"):
             return True
         ip = _parse_address(name)
-        return ip is not None and (ip.is_loopback or ip.is_unspecified or ip == _parse_address(address))
+        if ip is None:
+            return False
+        return str(ip) in self._names or ip.is_loopback or ip.is_unspecified or ip == _parse_address(address)
 
     def check(self, host: str | None, address: str) -> None:
         """Raises Problem (421) if the Host header `host` does not name this gateway. A missing header is accepted."""
@@ -43,6 +46,16 @@ class HostNames:
                 f"gateway's address, or add the name to {tls_settings.NAMES} (separated by commas) where the "
                 "gateway is started",
             )
+
+
+def _normalize(name: str) -> str:
+    """Returns a configured name as a client sends it, and an IP address in its shortest form."""
+    name = name.lower().removesuffix(".")
+    if (ip := _parse_address(name.strip("[]"))) is not None:
+        return str(ip)
+    with contextlib.suppress(UnicodeError):
+        return name.encode("idna").decode()
+    return name
 
 
 def _without_port(host: str) -> str:

@@ -62,6 +62,20 @@ def test_signatures_of_botocore_are_accepted() -> None:
     sigv4.check(*sign_request(url="http://127.0.0.1:6480/2015-03-31/event-source-mappings/"), SECRET, NOW.timestamp())
 
 
+def test_a_signature_covers_the_meaning_of_the_query_and_not_its_spelling() -> None:
+    request = AWSRequest("GET", "http://127.0.0.1:6480/", params={"prefix": "a b/c+d"})
+    with mock.patch("botocore.auth.get_current_datetime", return_value=NOW.replace(tzinfo=None)):
+        SigV4Auth(Credentials("bootstrap", SECRET), "s3", "eu-central-1").add_auth(request)
+    authorization = sigv4.parse(request.headers["Authorization"])
+    headers = [("host", "127.0.0.1:6480"), ("x-amz-date", request.headers["X-Amz-Date"])]
+    digest = hashlib.sha256().hexdigest()
+    for query in (request.prepare().url.partition("?")[2], "prefix=a%20b/c%2bd", "%70refix=a+b%2Fc%2Bd"):
+        sigv4.check(authorization, sigv4.Request("GET", "/", query, headers), digest, SECRET, NOW.timestamp())
+    for query in ("prefix=a+b/c+d", "prefix=a%2Bb/c%2Bd", "prefix%3Da+b/c%2Bd", "prefix=a%2520b/c%2Bd"):
+        assert "does not match" in get_rejection((authorization, sigv4.Request("GET", "/", query, headers), digest))
+    sigv4.check(*sign_request(url="http://127.0.0.1:6480/?pattern=release/*"), SECRET, NOW.timestamp())
+
+
 def test_the_example_of_aws_has_the_same_signature() -> None:
     authorization = sigv4.AuthorizationHeader(
         "AKIDEXAMPLE", "20150830", "us-east-1", "service", ("host", "x-amz-date"), ""

@@ -238,6 +238,21 @@ async def test_only_a_trusted_proxy_can_report_tls(
     assert tls_flags == [False, proxies == "127.0.0.1", False, False]
 
 
+@pytest.mark.parametrize(
+    ("name", "host"),
+    [
+        ("gw.example.com.", "gw.example.com:6480"),
+        ("GW.example.com", "gw.example.com.:6480"),
+        ("2001:0db8:0:0:0:0:0:7", "[2001:db8::7]:6480"),
+        ("2001:db8::7", "[2001:0db8:0:0:0:0:0:7]"),
+        ("bücher.example", "xn--bcher-kva.example"),
+    ],
+)
+def test_an_added_name_is_accepted_in_each_spelling(name: str, host: str) -> None:
+    assert HostNames({"SIXFOLD_GATEWAY_NAMES": name}, "http://127.0.0.1:6480").has(host, "10.0.0.5")
+    assert not HostNames({}, "http://127.0.0.1:6480").has(host, "10.0.0.5")
+
+
 def test_a_connections_own_address_is_a_name_of_the_gateway() -> None:
     names = HostNames({}, "http://127.0.0.1:6480")
     assert names.has("192.0.2.7:6480", "192.0.2.7")
