@@ -41,7 +41,8 @@ async def run_build(work: Work, ctx: Context) -> ActionReported | None:
 
     async def publish(report: ActionReported) -> None:
         # Publish now, not when the handler returns, because users follow the progress.
-        source, correlation_id = "/functions/pipeline.build", ctx.attributes.correlation_id or ctx.event_id
+        source = f"/functions/{ctx.function.name}"
+        correlation_id = ctx.attributes.correlation_id or ctx.event_id
         record = publisher.create_record(
             report, source=source, clock=ctx.clock, correlation_id=correlation_id, causation_id=ctx.event_id
         )

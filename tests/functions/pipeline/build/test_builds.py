@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from tests.functions.pipeline.build.machine import ROLE, WAIT, Machine, start_machine
 from tests.support import leftovers
@@ -18,9 +19,10 @@ from tests.support.checkout import ROOT
 from tests.support.waiting import eventually
 
 from sixfold.files.lock import FileLock
-from sixfold_events.types.pipeline import Artifact, PipelineProgressed
+from sixfold_events.types.pipeline import ActionReported, Artifact, PipelineProgressed, PullRequestBuildRequested
 from sixfold_functions.git import catalog
 from sixfold_functions.git.client import GitRepositories
+from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import artifacts, cache, directories, logs, processes, runner
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import EnvironmentVariable, Files, Work
@@ -255,6 +257,23 @@ async def test_a_build_that_is_stopped_leaves_nothing_behind(machine: Machine) -
     assert (await machine.log(work.run)).endswith("== the build was stopped\n")
     assert {report.status for report in await machine.reports(work)} <= {"InProgress"}
     assert (await machine.reports(late), await machine.log(late.run)) == ([], "")
+
+
+@pytest.mark.slow
+async def test_the_progress_of_a_pull_request_names_its_function(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runner, "PROGRESS_INTERVAL_S", 0.01)
+    async with Machine.open(tmp_path, handlers.build_pull_request) as machine:
+        await machine.push({"README": "text"})
+        work = machine.create_work(WAIT, pull_request="1")
+        await machine.harness.publish(PullRequestBuildRequested(run=work.run, work=msgspec.json.encode(work).decode()))
+        directory = await machine.wait_until_running(work)
+        await eventually(lambda: machine.reports(work), "progress is reported")
+        (directory / "go").touch()
+        await machine.wait_for_result(work)
+        records = await machine.harness.records(ActionReported.__event__.topic)
+    assert {dict(record.headers)["ce_source"] for record in records} == {b"/functions/pipeline.build.pull-request"}
 
 
 @pytest.mark.slow
