@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import enum
 import re
 import sys
@@ -24,8 +23,6 @@ POLL_INTERVAL_S = 0.2
 """Interval at which --follow checks the files."""
 _SPECIAL_FIELDS = ("timestamp", "process", "level", "event", "exception", "pid", "action")
 """Fields with their own position in the output, or omitted. Other fields follow the message."""
-_AGO = re.compile(r"(\d+)([smhd])")
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _COLOURS = {"warning": "yellow", "error": "red", "critical": "red"}
 
 
@@ -60,7 +57,7 @@ def logs(
     Example:  sixfold logs --function deploy.start --follow
     """
     directory = base.get_settings(ctx).data_dir / DIRECTORY
-    keep = _build_filter(level, function, _parse_since(since, clocks.SystemClock()))
+    keep = _build_filter(level, function, _parse_since(since))
     log_paths = _select_logs(names or (), directory)
     # Open them before reading the last lines, so that no line is missed in between.
     followers = {name: LogFollower(name, path) for name, path in log_paths.items()} if follow else {}
@@ -89,20 +86,12 @@ def _list_workers(function: str, process_names: Iterable[str]) -> list[str]:
     return list(filter(pattern.fullmatch, process_names))
 
 
-def _parse_since(text: str, clock: clocks.Clock) -> str:
+def _parse_since(text: str) -> str:
     """Converts --since to the time format of the logs, which sorts as text."""
     if not text:
         return ""
-    try:
-        if ago := _AGO.fullmatch(text):
-            moment = datetime.datetime.fromtimestamp(clock.now() - int(ago[1]) * _UNITS_S[ago[2]], datetime.UTC)
-        else:
-            moment = topics.parse_time(text)
-        return moment.astimezone(datetime.UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-    except (ValueError, OverflowError):
-        raise UsageError(
-            f"--since {text!r}: expected a time, for example 2014-11-12T17:00:00Z, or 30s, 10m, 2h, 1d"
-        ) from None
+    moment = clocks.to_datetime(topics.parse_time_ms(text, "--since"))
+    return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def _build_filter(level: Level, function: str, since: str) -> LineFilter:
@@ -155,7 +144,7 @@ def _format_line(line: LogLine) -> Text:
     fields: Mapping[str, object] = line.fields or {"event": line.text}
     level = str(fields.get("level", ""))
     rendered = Text.assemble(
-        (f"{line.at[:23]:23} ", "dim"),
+        (f"{line.at[:23]}Z " if line.at else " " * 25, "dim"),
         (f"{line.process} ", "cyan"),
         ("" if level in ("", "info") else f"{level} ", _COLOURS.get(level, "")),
     )

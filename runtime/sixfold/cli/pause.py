@@ -8,12 +8,13 @@ from typing import Annotated
 import msgspec
 import typer
 
+from sixfold import clock as clocks
 from sixfold import errors, key_by, pause, rewind
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
 from sixfold.cli.command import Result, View, command, table
-from sixfold.cli.topics import parse_time
+from sixfold.cli.topics import parse_time_ms
 from sixfold.cli.user_code import load_catalog_topology
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -147,12 +148,9 @@ def _parse_target(text: str) -> rewind.Target:
     match text:
         case "earliest" | "latest" | "committed":
             return text
-    try:
-        return int(text) if text.isdigit() else parse_time(text)
-    except (ValueError, OverflowError):
-        raise errors.UsageError(
-            f"--to: expected earliest, latest, committed, an offset or a time such as 2026-03-01T12:00Z, found {text!r}"
-        ) from None
+    if text.isdecimal():
+        return int(text)
+    return clocks.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
 
 
 async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_run: bool) -> AnyFunction:

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, user_code
+from sixfold.cli import base, output, user_code
 from sixfold.cli.command import Result, View, command, styled, table
 from sixfold.process import Process
 from sixfold.waits import Wait
@@ -72,7 +72,7 @@ async def list_runs(
         "Workflow": "workflow",
         "Run": "id",
         "Status": lambda entry: _style_status(entry["status"]),
-        "Started (UTC)": lambda entry: timeline.format_time(entry["started_ms"])[:-4],
+        "Started": lambda entry: clocks.format_second(entry["started_ms"]),
         "Detail": lambda entry: _shorten(entry["summary"]),
     }
     views: list[View] = [table(entries, columns) if entries else "no runs" if names else "no workflow has run here"]
@@ -251,7 +251,7 @@ def _render_facts(workflow: str, info: RunInfo) -> Table:
     facts = {
         "Run": f"{workflow}/{info.id}, version {info.version}",
         "Status": styled("{}  {}", _style_status(info.status), timeline.format_summary(info)),
-        "Started": f"{timeline.format_time(info.started_ms)} UTC",
+        "Started": clocks.format_ms(info.started_ms),
         "Restarts": info.restarts and f"{info.restarts:,} by run.again; the timeline begins at the last one",
         "Parent": info.parent and f"{info.parent.workflow}/{info.parent.run_id}",
         "Trace": info.correlation_id and f"sixfold trace {shlex.quote(info.correlation_id)}",
@@ -268,7 +268,7 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
     rows = []
     previous_day = ""
     for span in spans:
-        day, _, time = timeline.format_time(span.start_ms).partition(" ")
+        day, _, time = output.format_time(span.start_ms).partition("T")
         if day != previous_day:
             rows.append((styled("[bold]{}[/bold]", day), "", "", "", ""))
             previous_day = day
@@ -279,11 +279,11 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
         rows.append((styled("{}", time), name, _style_status(span.status), duration, detail))
         failed = [attempt for attempt in span.attempts if attempt.error]
         for attempt in failed[-_ATTEMPTS_MAX:] if len(span.attempts) > 1 or span.end_ms is None else ():
-            time = timeline.format_time(attempt.start_ms).removeprefix(f"{day} ")
+            time = output.format_time(attempt.start_ms).removeprefix(f"{day}T")
             duration = timeline.format_duration(attempt.end_ms - attempt.start_ms)
             name = f"  attempt {attempt.number}"
             rows.append((styled("{}", time), name, _style_status("failed"), duration, _shorten(attempt.error)))
-    columns = ("Time (UTC)", "What", "Status", "Duration", "Value or error")
+    columns = ("Time", "What", "Status", "Duration", "Value or error")
     return table([dict(zip(columns, row, strict=True)) for row in rows], columns)
 
 

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from sixfold import errors, row_codec
-from sixfold.cli import base, completion, functions
+from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
@@ -19,7 +19,6 @@ from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
 from sixfold.waits import Wait
-from sixfold_events import cloudevents
 
 app = typer.Typer(
     help="Read the tables and open windows of your functions. They need not run.",
@@ -171,8 +170,8 @@ def _render_windows(entries: Sequence[Mapping[str, Any]]) -> View:
         entries,
         {
             "Key": "key",
-            "Start": lambda entry: _format_time(entry["start_ms"]),
-            "End": lambda entry: _format_time(entry["end_ms"]),
+            "Start": lambda entry: output.format_time(entry["start_ms"]),
+            "End": lambda entry: output.format_time(entry["end_ms"]),
             "Value": _format_entry_value,
         },
     )
@@ -184,7 +183,3 @@ def _format_entry_value(entry: Mapping[str, Any]) -> str:
 
 def _format_value(value: Any) -> str:
     return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
-
-
-def _format_time(time_ms: int) -> str:
-    return cloudevents.format_rfc3339(time_ms).decode()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-import datetime
 import math
 import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -35,43 +34,22 @@ if TYPE_CHECKING:
     from sixfold.search.scan import Gap
     from sixfold.search.topic import Query
 
-_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-
 
 def parse_start(text: str) -> bus.Start:
-    """Parses `earliest`, `latest` or a time (RFC 3339, or Unix milliseconds). Raises UsageError."""
+    """Parses `earliest`, `latest` or a time. Raises UsageError."""
     if text == "earliest":
         return bus.EARLIEST
     if text == "latest":
         return bus.LATEST
+    return bus.Start("timestamp", parse_time_ms(text, "--from: expected earliest, latest or a time"))
+
+
+def parse_time_ms(text: str, context: str) -> int:
+    """As `clock.parse_ms`, but returns at least 0. The message of its error begins with `context`."""
     try:
-        return bus.Start("timestamp", (parse_time(text) - _EPOCH) // datetime.timedelta(milliseconds=1))
-    except (ValueError, OverflowError):
-        raise UsageError(
-            f"--from {text!r}: expected earliest, latest, a time, for example 2014-11-12T17:00:00Z, or Unix "
-            "milliseconds"
-        ) from None
-
-
-def parse_time_ms(text: str, option: str) -> int:
-    """Like `parse_time`, but returns Unix milliseconds, at least 0. Raises UsageError, which names `option`."""
-    try:
-        return max(0, (parse_time(text) - _EPOCH) // datetime.timedelta(milliseconds=1))
-    except (ValueError, OverflowError, OSError):
-        raise UsageError(
-            f"{option} {text[:40]!r}: expected a time, for example 2014-11-12T17:00:00Z, or Unix milliseconds"
-        ) from None
-
-
-def parse_time(text: str) -> datetime.datetime:
-    """Parses a time in RFC 3339 format (without a zone, local time) or Unix milliseconds.
-
-    Raises ValueError or OverflowError.
-    """
-    if text.isdigit():
-        return datetime.datetime.fromtimestamp(int(text) / 1000, datetime.UTC)
-    moment = datetime.datetime.fromisoformat(text)
-    return moment if moment.tzinfo else moment.astimezone()
+        return max(0, clocks.parse_ms(text))
+    except UsageError as error:
+        raise UsageError(f"{context}: {error}") from None
 
 
 async def list_partitions(
@@ -383,7 +361,8 @@ def tail(
         ),
     ],
     start: Annotated[
-        str, typer.Option("--from", help="earliest, latest, a time (RFC 3339), or Unix milliseconds.")
+        str,
+        typer.Option("--from", help="earliest, latest, or a time: 2026-11-25T12:00Z, 10m (ago), Unix milliseconds."),
     ] = "earliest",
     count: Annotated[int | None, typer.Option("--count", min=1, help="Stop after this many records.")] = None,
     until: Annotated[str | None, typer.Option("--until", help="Only records before this time.")] = None,

@@ -28,7 +28,8 @@ async def trace(
     process: Process,
     subject: Annotated[str, typer.Argument(help="A key, an event id, a correlation id, or TOPIC:PARTITION:OFFSET.")],
     start: Annotated[
-        str | None, typer.Option("--from", help="Read no older records: a time (RFC 3339), or Unix milliseconds.")
+        str | None,
+        typer.Option("--from", help="Read no older records: 2026-11-25T12:00Z, 10m (ago), Unix milliseconds."),
     ] = None,
     names: Annotated[
         list[str] | None,

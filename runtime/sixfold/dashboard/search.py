@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import TopicSpec
 from sixfold.cli import topics as topic_commands
@@ -134,7 +135,7 @@ async def _trace(
         summary.append("The command `sixfold trace` can read for longer.")
         times_ms = [node.time_ms for node in result.nodes if node.time_ms]
         if times_ms and start_ms is None:
-            narrower = {"subject": subject, "from": str(max(0, min(times_ms) - _HOUR_MS))}
+            narrower = {"subject": subject, "from": clocks.format_second(max(0, min(times_ms) - _HOUR_MS))}
             summary.append(link("Search from one hour before the first event", "trace", **narrower))
     tree = (
         Tree("Causes and effects", nodes) if nodes else Note("No record that was read has this key or id.", "warning")

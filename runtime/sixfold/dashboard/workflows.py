@@ -217,8 +217,8 @@ def _build_track(index: int, span: Span, axis: TimeAxis, now_ms: int) -> Track:
     name = timeline.format_name(span)
     facts: dict[str, Cell] = {
         "Name": _link_to_run(span.name, span.run_id, name) if span.kind == "child" else name,
-        "From": f"{timeline.format_time(span.start_ms)} UTC",
-        "To": f"{timeline.format_time(span.end_ms)} UTC" if span.end_ms and span.end_ms != span.start_ms else None,
+        "From": clocks.format_ms(span.start_ms),
+        "To": clocks.format_ms(span.end_ms) if span.end_ms and span.end_ms != span.start_ms else None,
         "Due": Time(span.due_ms) if span.due_ms else None,
         "Event": link(span.event_id, "trace", subject=span.event_id),
         "Value": _format_value(span.data),

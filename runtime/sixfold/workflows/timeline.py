@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import collections
-import datetime
 from typing import Any, Literal
 
 import msgspec
 
+from sixfold import clock as clocks
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.store import RunInfo, StoredRun
 
@@ -142,7 +142,7 @@ def format_waiting(info: RunInfo) -> str:
     waits = [f"signal {name}" for name in info.waiting.signals]
     for command in info.waiting.commands:
         if command.kind == "timer":
-            waits.append(f"timer until {format_time(command.due_ms)[:-4]} UTC" if command.due_ms else "a cancellation")
+            waits.append(f"timer until {clocks.format_second(command.due_ms)}" if command.due_ms else "a cancellation")
         else:
             name = f"{command.name}/{command.run_id}" if command.run_id else command.name
             waits.append(f"{command.kind} {name}" + " (cancelling)" * (command.number in info.waiting.cancelling))
@@ -162,15 +162,6 @@ def format_summary(info: RunInfo) -> str:
     if info.failure is not None and info.status == "stuck":
         return info.failure.message
     return str(info.failure or "")
-
-
-def format_time(time_ms: int) -> str:
-    """Formats a time in UTC, such as "2026-01-31 12:00:00.000"."""
-    try:
-        moment = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC) + datetime.timedelta(milliseconds=time_ms)
-    except OverflowError:
-        moment = datetime.datetime.max.replace(tzinfo=datetime.UTC)
-    return moment.isoformat(" ", "milliseconds").removesuffix("+00:00")
 
 
 def format_duration(duration_ms: int) -> str:

@@ -195,7 +195,9 @@ def test_an_unknown_process_or_time_is_reported(sixfold: Sixfold, directory: Pat
     output = sixfold.run_failing("logs", "nobody", code=2)
     assert "process 'nobody' does not exist; expected one of: functions, gateway" in output
     for text in ("9" * 40, "yesterday"):
-        assert f"--since '{text}': expected a time, for example" in sixfold.run_failing("logs", "--since", text, code=2)
+        assert f"--since: '{text}' is not a time; expected for example" in sixfold.run_failing(
+            "logs", "--since", text, code=2
+        )
 
 
 def test_the_last_lines_of_a_log_are_whole_at_every_block_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
+from sixfold import clock as clocks
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command, table
 from sixfold.errors import SixfoldError, UsageError
@@ -217,7 +218,7 @@ async def list_(
             "status": "status",
             "what": lambda deployment: f"{deployment.application} {deployment.revision[:8]}",
             "group": "group",
-            "created": lambda deployment: shared.format_time(deployment.created_at_ms),
+            "created": lambda deployment: clocks.format_second(deployment.created_at_ms),
             "reason": format_hint,
         },
     )

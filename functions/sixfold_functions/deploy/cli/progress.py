@@ -8,13 +8,13 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 
 from rich.table import Table
 
+from sixfold import clock as clocks
 from sixfold.bus import Start
 from sixfold.cli import output
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentTargetChanged, Step
 from sixfold_functions.deploy import client, model
-from sixfold_functions.deploy.cli import shared
 
 Change = DeploymentChanged | DeploymentTargetChanged
 ROWS_MAX = 30
@@ -115,7 +115,7 @@ class PendingWork:
             self._instances[change.instance] = f"{change.instance} {change.message}"
         else:
             seen_at_ms = self._seen_at_ms.get(change.instance)
-            contact = f"last seen {shared.format_time(seen_at_ms)} UTC" if seen_at_ms else "it has never connected"
+            contact = f"last seen {clocks.format_second(seen_at_ms)}" if seen_at_ms else "it has never connected"
             self._instances[change.instance] = f"no report from the agent of {change.instance} ({contact})"
 
     def describe(self) -> str:

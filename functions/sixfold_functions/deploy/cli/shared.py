@@ -6,7 +6,6 @@ A command that changes something calls an operation of `api/`, which checks, loc
 
 from __future__ import annotations
 
-import datetime
 from typing import Annotated
 
 import typer
@@ -16,8 +15,3 @@ from sixfold_events.types.deploy import AgentSeen, DeployCatalogChanged, Deploym
 EVENTS = (AgentSeen, DeployCatalogChanged, DeploymentChanged, DeploymentTargetChanged)
 """The events that the commands decode."""
 DeploymentArgument = Annotated[str, typer.Argument(help="Id of the deployment; see `sixfold deploy list`.")]
-
-
-def format_time(moment_ms: int) -> str:
-    """Formats a time in UTC for a table."""
-    return f"{datetime.datetime.fromtimestamp(moment_ms / 1000, datetime.UTC):%Y-%m-%d %H:%M:%S}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import os
 import re
 import shlex
@@ -12,6 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
+from sixfold import clock as clocks
 from sixfold import credentials, errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
@@ -22,7 +22,7 @@ from sixfold_events.types.git import GitCatalogChanged
 from sixfold_functions.git import bulk_push, credential_helper, reflog
 from sixfold_functions.git.cli import ssh_keys
 from sixfold_functions.git.review.cli import protections
-from sixfold_functions.git.storage.repositories import CommitInfo, GitRepositories
+from sixfold_functions.git.storage.repositories import GitRepositories
 
 app = typer.Typer(
     no_args_is_help=True, help="Git repositories over HTTP and SSH.", epilog="Example:  sixfold git create web"
@@ -136,17 +136,12 @@ def log(
         commits,
         {
             "commit": lambda commit: commit.commit[:12],
-            "when": _format_author_time,
+            "when": lambda commit: clocks.format_second(commit.authored_at_ms),
             "author": "author",
             "subject": "subject",
         },
     )
     return Result(commits, view)
-
-
-def _format_author_time(commit: CommitInfo) -> str:
-    authored_at = datetime.datetime.fromtimestamp(commit.authored_at_ms / 1000, datetime.UTC)
-    return f"{authored_at:%Y-%m-%d %H:%M}"
 
 
 @command(app, "clone-url")

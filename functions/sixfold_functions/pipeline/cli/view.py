@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Sequence
 
 import msgspec
@@ -11,6 +10,7 @@ from rich.table import Table
 from rich.text import Text
 from rich.tree import Tree
 
+from sixfold import clock as clocks
 from sixfold.cli import output
 from sixfold.files import system_file
 from sixfold.process import Process
@@ -172,14 +172,13 @@ def render_table(executions: Sequence[ExecutionView]) -> Table:
         table.add_column(name, no_wrap=True)
     table.add_column("reason", overflow="fold", min_width=12)
     for execution in executions:
-        started_at = datetime.datetime.fromtimestamp(execution.started_at_ms / 1000, datetime.UTC)
         reason = output.escape_markup(execution.reason.partition("\n")[0][:80])
         table.add_row(
             execution.name,
             _format_subject(execution),
             execution.commit[:8],
             _format_status(execution.status),
-            f"{started_at:%m-%d %H:%M:%S}",
+            clocks.format_second(execution.started_at_ms),
             reason,
         )
     return output.fit(table, "commit", "for")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 from collections.abc import Iterator, Sequence
 
+from sixfold import clock as clocks
 from sixfold.cli import output
 from sixfold.cli.command import Markup, View, styled, table
 from sixfold_functions.serverless.client import Description, summarize
@@ -120,7 +121,7 @@ def format_application(description: Description) -> list[View]:
         {
             "Version": lambda version: "$LATEST" if version.number == LATEST else version.number,
             "Alias": lambda version: _list_aliases(description, version),
-            "Created": lambda version: _format_time(version.created_at_ms),
+            "Created": lambda version: clocks.format_second(version.created_at_ms),
             "By": lambda version: _shorten_arn(version.created_by),
             "Code": lambda version: version.code.digest[:12],
             "Memory": lambda version: f"{version.configuration.memory_mb} MB",
@@ -140,7 +141,7 @@ def format_application(description: Description) -> list[View]:
         )
         views.append(output.fit(functions))
     for release in description.releases[:RELEASES_SHOWN]:
-        views.append(f"{_format_time(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
+        views.append(f"{clocks.format_second(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
         if release.finished_at_ms is None:
             views += [f"  {_format_comparison(comparison)}" for comparison in release.comparisons]
     return views
@@ -168,10 +169,6 @@ def _format_workers(status: FunctionStatus, *, is_paused: bool) -> list[str]:
 
 def _format_problem(status: FunctionStatus) -> str:
     return status.problem or next((worker.reason for worker in status.workers if worker.state == "waiting"), "")
-
-
-def _format_time(time_ms: int) -> str:
-    return output.format_time(time_ms)[:19] + "Z"
 
 
 def _shorten_arn(principal: str) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import datetime
 import enum
 import sys
 import uuid
@@ -13,6 +12,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Group, RenderableType
 
+from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Markup, Result, command, styled, table
@@ -144,7 +144,7 @@ def _get_state(pull: Json) -> str:
 
 
 def _format_time(time_s: float) -> str:
-    return f"{datetime.datetime.fromtimestamp(time_s, datetime.UTC):%Y-%m-%d %H:%M}"
+    return clocks.format_second(round(time_s * 1000))
 
 
 def _format_headline(pull: Json) -> Markup:
