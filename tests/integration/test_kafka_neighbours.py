@@ -60,7 +60,7 @@ class Note(Event, topic=f"{PREFIX}-notes", format="json"):
     text: str = ""
 
 
-EVENTS = [Payment, Line, Total, Rank, Order, Receipt, Note]
+EVENTS: list[type[Event]] = [Payment, Line, Total, Rank, Order, Receipt, Note]
 
 
 @contextlib.contextmanager
@@ -186,5 +186,6 @@ async def test_a_connect_sink_gets_each_committed_event_and_a_source_envelope_is
             dead_letter_partition = TopicPartition(read.dead_letter_topic, 0)
             letter = await waiting.eventually(lambda: reader.record_at(bus, dead_letter_partition, 0), "a dead letter")
     assert sorted(receipts.read_text().split()) == expected
+    assert letter is not None
     assert "value.converter.schemas.enable=false" in dead_letters.parse_dead_letter(letter).error_message
     assert notes == []
