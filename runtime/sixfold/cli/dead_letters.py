@@ -271,7 +271,7 @@ async def _read_details(ctx: typer.Context, process: Process, name: str, offset:
         topic=letter.topic,
         partition=letter.partition,
         offset=letter.offset,
-        timestamp_ms=max(letter.timestamp_ms, 0),
+        timestamp_ms=letter.timestamp_ms,
         key=letter.key,
         value=letter.value,
         headers=letter.headers,

@@ -585,7 +585,7 @@ async def _build_letters_table(view: View, function: AnyFunction) -> Table:
     rows: list[Sequence[Cell]] = [
         (
             link(f"#{listed.number}", "dead-letters", function=function.name, number=str(listed.number)),
-            Time(max(listed.letter.timestamp_ms, 0)),
+            None if listed.letter.timestamp_ms < 0 else Time(listed.letter.timestamp_ms),
             blocks.shorten(_format_error(listed), 300),
             records.format_data(await records.record_to_json(view.process, _to_original_record(listed))),
             records.format_headers(listed.letter.headers),
@@ -614,7 +614,7 @@ async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> P
     letter, event = listed.letter, await records.record_to_json(view.process, _to_original_record(listed))
     facts: dict[str, Cell] = {
         "Source": [_link_to_topic(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
-        "Published": Time(max(letter.timestamp_ms, 0)),
+        "Published": None if letter.timestamp_ms < 0 else Time(letter.timestamp_ms),
         "Type": event["type"],
         "Key": blocks.shorten(event.get("partitionkey", "")),
         "Attempts": letter.attempts,

@@ -225,10 +225,10 @@ def test_a_paused_function_is_healthy_and_its_pause_is_no_stall() -> None:
 
 def test_a_function_that_has_to_wait_is_not_stalled() -> None:
     """The minute begins when the wait ends."""
-    for counts in ({"is_waiting": True}, {"is_transferring": True}):
+    for waiting_report in (report(is_waiting=True), report(is_transferring=True)):
         probe = StatusProbe()
-        probe.status_at(0, WORK, report(**counts))
-        assert probe.status_at(1000, WORK, report(**counts)).status == "ok"
+        probe.status_at(0, WORK, waiting_report)
+        assert probe.status_at(1000, WORK, waiting_report).status == "ok"
         assert probe.status_at(1000 + STALL_TIMEOUT_S, WORK, report()).status == "ok"
         assert probe.status_at(1001 + STALL_TIMEOUT_S, WORK, report()).status == "stalled"
 
