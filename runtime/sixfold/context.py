@@ -167,7 +167,9 @@ class BaseContext(msgspec.Struct, eq=False):
                 f"{row_codec.format_type(declared_type)}; use the same type in both places"
             )
         event_key = None if name in function.shared_tables else self._effects.record.key
-        return self._effects.open_table(name, declared_type, event_key)
+        table = self._effects.open_table(name, declared_type, event_key)
+        table.checks_fields = value_type is not Any and name not in function.table_types
+        return table
 
     def _open_window(self, spec: windows.Spec) -> windows.Window:
         if spec not in self.function.windows:

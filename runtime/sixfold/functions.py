@@ -773,6 +773,7 @@ _RULES = (
         "on_failure={f.on_failure!r} is also consumed by the function, so failed records would loop; name another "
         "topic",
     ),
+    _Rule(lambda f: ".shard-" in f.name, "'.shard-' is reserved in the name of a function; set another name="),
     _Rule(
         lambda f: not re.fullmatch(r"[A-Za-z0-9._-]{1,180}", f.name),
         "its topics are named after it, so expected 1 to 180 ASCII letters, digits, dots, underscores and dashes; set name=",

@@ -67,8 +67,8 @@ def _create_companion(target: AnyFunction) -> KeyByFunction:
         retry=Retry(age_max_s=target.retry.age_max_s),
         tombstones=target.tombstones,
         on_failure=target.on_failure,
-        # Otherwise repeated copies are harmless, or the target recognizes them by their ids.
-        delivery="exactly-once" if target.delivery == "exactly-once" else "at-least-once",
+        # Tables must not count a copy twice. Its id would reveal it only for `dedupe_s`, and not with each delivery.
+        delivery="exactly-once" if target.tables or target.delivery == "exactly-once" else "at-least-once",
         summary=f"Copies events to {target.by_key_topic}, under the keys that {target.name} needs.",
     )
 

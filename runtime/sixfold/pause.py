@@ -35,7 +35,7 @@ class PausedError(errors.SixfoldError):
     """Ends a worker that got partitions although its function is paused."""
 
 
-class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True):
+class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A rewind that has started to change offsets and tables."""
 
     command: str
@@ -45,8 +45,8 @@ class UnfinishedRewind(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the function was paused only for this rewind."""
 
 
-class Pause(msgspec.Struct, frozen=True, kw_only=True):
-    """The record that pauses a function. It is stored as JSON."""
+class Pause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The record that pauses a function. It is stored as JSON. An unknown field may forbid resuming, so it is an error."""
 
     since_ms: int
     saved_offsets: bytes = b""
@@ -65,8 +65,8 @@ async def read(bus: Bus, name: str) -> Pause | None:
         return None if value is None else msgspec.json.decode(value, type=Pause)
     except msgspec.DecodeError as error:
         raise errors.SixfoldError(
-            f"topic {topic} has a record that `sixfold pause` did not write ({error}), so {name} stays paused; "
-            f"to resume it, run `sixfold topics delete {topic}`"
+            f"topic {topic} has a record that this version of `sixfold pause` did not write ({error}), so {name} stays "
+            f"paused. If a newer version wrote it, use that version. Otherwise run `sixfold topics delete {topic}`"
         ) from error
 
 

@@ -5,12 +5,13 @@ MessagePack has fewer types than Python. So `encode` decodes each value once, an
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import decimal
 import functools
 import reprlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -79,6 +80,25 @@ class Codec(Generic[T]):
                 "also fits the stored rows (give new fields a default), or use a table with another name"
             ) from error
         return value
+
+    def decode_checked(self, data: bytes) -> T:
+        """As `decode`, but also raises RowTypeError if a field of the stored value seems to have been renamed."""
+        value = self.decode(data)
+        if type(value) not in _SCALARS and (problem := self.find_renamed_field(value, data)):
+            raise RowTypeError(
+                f"the stored value {problem}. Keep the old field beside the new one, or use a table with another name"
+            )
+        return value
+
+    def find_renamed_field(self, value: T, data: bytes) -> str:
+        """Describes a part of `data` that has an unknown field and also lacks one; empty if there is none.
+
+        `value` is the result of `decode` for `data`.
+        """
+        with contextlib.suppress(msgspec.MsgspecError, TypeError, ValueError):  # such as a dict whose keys have fields
+            if self.encode_unchecked(value) != data:
+                return _find_renamed_field(value, msgspec.msgpack.decode(data))
+        return ""
 
     def _is_flat_struct(self, value: Any) -> bool:
         """Whether `value` is a Struct whose fields are scalars of exactly their declared types."""
@@ -203,3 +223,32 @@ def _compute_sort_key(value: Any) -> str:
         return repr(float(value))
     parts = _split(value)
     return repr(value) if parts is None else repr([_compute_sort_key(part) for part in parts])
+
+
+def _find_renamed_field(value: Any, stored: Any) -> str:
+    """Describes the first part of `stored` that has an unknown field and also lacks one; empty if there is none."""
+    cls: Any = type(value)
+    parts: Iterable[tuple[Any, Any]] = ()
+    if models.is_root_model(cls):
+        parts = [(value.root, stored)]
+    elif isinstance(stored, dict) and models.has_fields(cls):
+        is_pydantic = models.is_pydantic(cls)  # its rows have no aliases
+        names = {field.name if is_pydantic else field.encode_name: field.name for field in models.list_fields(cls)}
+        tag_field = cls.__struct_config__.tag_field if isinstance(value, msgspec.Struct) else None
+        unknown = [str(key) for key in stored if key not in names and key != tag_field]
+        missing = [key for key in names if key not in stored]
+        if unknown and missing:
+            return (
+                f"has the field {', '.join(unknown)}, which {cls.__name__} lacks, and lacks its field "
+                f"{', '.join(missing)}; a renamed field would lose its value"
+            )
+        parts = [(getattr(value, name), stored[key]) for key, name in names.items() if key in stored]
+    elif isinstance(stored, dict) and isinstance(value, dict):
+        has_same_keys = value.keys() <= stored.keys()  # otherwise the keys were converted, and kept their order
+        parts = zip(value.values(), map(stored.get, value) if has_same_keys else stored.values(), strict=False)
+    elif isinstance(stored, list) and isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.astuple(value)
+        parts = zip(fields, stored[value.__struct_config__.tag is not None :], strict=False)
+    elif isinstance(stored, list) and isinstance(value, list | tuple | set | frozenset):
+        parts = zip(value, stored, strict=False)
+    return next(filter(None, (_find_renamed_field(*part) for part in parts)), "")

@@ -227,7 +227,7 @@ def collect_required_topics(
     )
     topic_specs = {**existing, **settings}
     specs: dict[str, TopicSpec] = {}
-    for spec in (_build_by_key_spec(function, topic_specs) for function, use in uses if use.role == "by-key"):
+    for spec in (build_by_key_spec(function, topic_specs) for function, use in uses if use.role == "by-key"):
         specs[spec.name] = settings.get(spec.name) or _merge_with_existing(spec, existing.get(spec.name))
         topic_specs[spec.name] = specs[spec.name]
     names = [cls.__event__.topic for cls in events]
@@ -378,7 +378,7 @@ def _merge_with_existing(spec: TopicSpec, current: TopicSpec | None) -> TopicSpe
     return msgspec.structs.replace(current, record_bytes_max=max(current.record_bytes_max, spec.record_bytes_max))
 
 
-def _build_by_key_spec(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
+def build_by_key_spec(function: AnyFunction, topic_specs: Mapping[str, TopicSpec]) -> TopicSpec:
     """Returns the settings of the topic from which the function reads the types in its `key_by`.
 
     It has as many partitions as the function's other topics, or else as the largest topic that is copied. It keeps

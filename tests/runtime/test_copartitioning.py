@@ -86,7 +86,9 @@ async def test_added_partitions_stop_a_running_function_with_keyed_state(make: C
 @pytest.mark.parametrize("name", ["join", "window", "named timer", "deduplication"])
 async def test_partitions_added_while_a_function_was_down_are_noticed(name: str) -> None:
     """Ids of handled events are an exception: they are forgotten after `dedupe_s` anyway."""
-    rejected = pytest.raises(DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*under another name=")
+    rejected = pytest.raises(
+        DeclarationError, match=r"shop.orders has 6 partitions, but had 3 .*grow down --keep-state"
+    )
     async with Harness(KEYED[name](name="down", on=Order), topics=topic_pair(3, 3)) as harness:
         await deliver(harness, Order(number=1))
         await harness.stop()

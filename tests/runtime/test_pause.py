@@ -16,7 +16,7 @@ from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
 from sixfold import Context, Event, Tumbling, errors, function, pause, rewind
-from sixfold.bus.base import Bus, Offsets, TopicPartition, TopicSpec
+from sixfold.bus.base import Bus, NewRecord, Offsets, TopicPartition, TopicSpec
 from sixfold.functions import TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.publisher import create_record
@@ -186,6 +186,14 @@ async def test_a_rewind_changes_nothing_if_the_tables_have_other_partitions(
         with pytest.raises(errors.UsageError, match=r"expected 2 partitions in .*, as in the table totals, found 1"):
             await shop.rewind(REBUILD)
         assert await bus.read_rows(shop.name, "totals", 0)
+
+
+async def test_a_pause_of_a_newer_version_is_not_resumed(tmp_path: Path) -> None:
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        await pause.pause(bus, "count", CLOCK)
+        await bus.publish([NewRecord("count.sixfold-pause", b'{"since_ms": 1, "replaced_by": 4}', b"pause")])
+        with pytest.raises(errors.SixfoldError, match=r"replaced_by.* stays paused"):
+            await pause.resume(bus, "count")
 
 
 async def test_a_member_that_does_not_stop_fails_the_pause(tmp_path: Path, names: naming.Names) -> None:

@@ -11,7 +11,7 @@ numbers move until no candidate has two fewer than the owner.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from sixfold.bus.base import ANY_PARTITION, Placement
@@ -24,6 +24,11 @@ class Subscription(NamedTuple):
 
     topics: frozenset[str]
     placement: Placement = ANY_PARTITION
+
+
+def select_inputs(group: str, topics: Iterable[str]) -> set[str]:
+    """Returns `topics` without those that are named after the group. Another function of that name has them too."""
+    return set(topics) - {f"{group}.retry", f"{group}.by-key"}
 
 
 def assign_numbers(

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import base64
 import itertools
+import re
 from collections.abc import Iterable, Mapping, Sequence
 
 PREFIX = "gaps:"
@@ -25,6 +26,10 @@ FRONTIER_PREFIX = "time:"
 """Part with the time before which a time-ordered function has committed all its outputs."""
 READ_PREFIX = "read:"
 """Part with the offset below which the checkpoint of a time-ordered function describes records."""
+KEYS_PREFIX = "keys:"
+"""Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
+_PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX)
+_ANY_PREFIX = re.compile(r"[a-z]+:")
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""
 _BYTES_MAX = (TEXT_CHARS_MAX - len(PREFIX)) // 4 * 3
@@ -71,6 +76,23 @@ def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
     return _encode_part(ATTEMPTS_PREFIX, data)
 
 
+def get_part(prefix: str, text: str) -> str:
+    """Returns the part `prefix` of `text`, without the prefix; empty if it is missing."""
+    return next((part.removeprefix(prefix) for part in text.split(";") if part.startswith(prefix)), "")
+
+
+def replace_parts(text: str, prefixes: tuple[str, ...], replacement: str) -> str:
+    """Returns `text` with `replacement` in place of the parts that have one of `prefixes`."""
+    others = (part for part in text.split(";") if not part.startswith(prefixes))
+    return ";".join(filter(None, (*others, replacement)))
+
+
+def find_unknown_part(text: str) -> str:
+    """Returns the prefix of a part of `text` that this version does not know; empty if there is none."""
+    matches = (_ANY_PREFIX.match(part) for part in text.split(";"))
+    return next((match[0] for match in matches if match and match[0] not in _PREFIXES), "")
+
+
 def encode_time(prefix: str, time_us: int) -> str:
     """Encodes a time in Unix microseconds as the part `prefix`. The text is empty for 0."""
     return f"{prefix}{time_us}" if time_us else ""
@@ -78,7 +100,7 @@ def encode_time(prefix: str, time_us: int) -> str:
 
 def decode_time(prefix: str, text: str) -> int:
     """Reads the time in the part `prefix` of `text`; 0 if the part is missing or damaged."""
-    digits = next((part.removeprefix(prefix) for part in text.split(";") if part.startswith(prefix)), "")
+    digits = get_part(prefix, text)
     return int(digits) if digits.isascii() and digits.isdigit() and len(digits) <= _TIME_DIGITS_MAX else 0
 
 
@@ -153,7 +175,7 @@ def _decode_part(prefix: str, text: str, *, group: int) -> Sequence[int]:
     The numbers come in groups, and `group` is the size of one. Returns no numbers if the part is missing or damaged, or
     if the last group is incomplete.
     """
-    body = next((part.removeprefix(prefix) for part in text.split(";") if part.startswith(prefix)), "")
+    body = get_part(prefix, text)
     if len(body) > TEXT_CHARS_MAX:
         return ()
     try:

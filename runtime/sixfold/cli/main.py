@@ -222,6 +222,7 @@ COMMANDS = {
     "functions": CommandEntry("sixfold.cli.functions:functions", "List functions.", _EVENTS),
     "pause": CommandEntry("sixfold.cli.pause:pause_function", "Pause a function on all its workers.", _EVENTS),
     "resume": CommandEntry("sixfold.cli.pause:resume_function", "Resume a paused function.", _EVENTS),
+    "grow": CommandEntry("sixfold.cli.pause:grow_function", "Keep state after partitions were added.", _EVENTS),
     "rewind": CommandEntry("sixfold.cli.pause:rewind_function", "Move a function to other offsets.", _EVENTS),
     "topics": CommandEntry("sixfold.cli.topics:app", "List, create, plan and apply topics.", _EVENTS),
     "event": CommandEntry("sixfold.cli.publish:app", "Event types and samples.", _EVENTS),

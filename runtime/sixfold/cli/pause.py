@@ -1,4 +1,4 @@
-"""`sixfold pause`, `resume` and `rewind`."""
+"""`sixfold pause`, `resume`, `rewind` and `grow`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, key_by, pause, rewind
+from sixfold import errors, grow, key_by, pause, rewind
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
@@ -127,6 +127,8 @@ async def rewind_function(
     request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value)
     bus, catalog = process.require_bus(), base.get_catalog(ctx)
     declared = await _find_function(process, catalog, function, dry_run=dry_run)
+    if request.tables == "empty" and request.target != "latest":
+        await grow.check_rebuild(bus, declared)
     if not dry_run:
         if not force:
             _check_not_service(catalog, function)
@@ -142,6 +144,39 @@ async def rewind_function(
     else:
         outcome = f"{function} was rewound, and continues there when you start it"
     return Result({**msgspec.structs.asdict(plan), "dry_run": dry_run}, [*_render_plan(plan), outcome])
+
+
+@command()
+async def grow_function(
+    ctx: typer.Context,
+    process: Process,
+    function: FunctionArgument,
+    *,
+    keep_state: Annotated[
+        bool, typer.Option("--keep-state", help="Keep the tables, with their old number of partitions. Required.")
+    ] = False,
+) -> Result:
+    """Continue a function with state after partitions were added to its input.
+
+    The function must be stopped or paused. The command prints the `key_by=` that it then needs. Repeat it after a failure.
+
+    Example:  sixfold --app app.py grow total --keep-state
+    """
+    if not keep_state:
+        raise errors.UsageError("expected --keep-state; to begin with empty tables, give the function a new name=")
+    catalog = base.get_catalog(ctx)
+    declared = catalog.function(function)
+    process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
+    growth = await grow.keep_state(process, declared)
+    pairs = ", ".join(f'{name}: "{field}"' for name, field in growth.key_by.items())
+    lines: list[View] = [
+        f"{function} keeps its state in {growth.partitions} partitions, and will read {declared.by_key_topic}.",
+        f'Start it with key_by={{{pairs}}} and ordering="time".',
+        "With another ordering, the events of a key that has moved can change their order.",
+    ]
+    if await pause.read(process.require_bus(), function):
+        lines.append(f"Then continue with `sixfold resume {function}`.")
+    return Result(growth, lines)
 
 
 def _parse_target(text: str) -> rewind.Target:

@@ -27,6 +27,7 @@ from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers
+from sixfold.state.rows import DECLARATION_KEY
 from sixfold.worker import dead_letters
 from sixfold_events import DecodeError, avro, cloudevents
 
@@ -324,7 +325,9 @@ async def take_consistent_snapshot(
         async with bus.assign(partitions, group=function.name) as consumer:
             for number in dict.fromkeys(tp.partition for tp in partitions):
                 for table in (*function.tables, timers.TABLE):
-                    stored = await consumer.scan_rows(table, number)
+                    stored = await consumer.scan_rows(
+                        table, number, end=None if table == timers.TABLE else DECLARATION_KEY
+                    )
                     if table == timers.TABLE:
                         stored = timers.list_by_name(stored)
                     rows += [RowLine(table=table, partition=number, key=k, value=v) for k, v in stored]

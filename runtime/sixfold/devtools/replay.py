@@ -246,7 +246,9 @@ class _Replayer:
             partition = record.topic, record.partition
             if partition not in readers:
                 writers = self._capture.head.writers.get(record.topic, ())
-                readers[partition] = OriginReader(self._function, self._process, record.topic, writers, floor_us=0)
+                readers[partition] = OriginReader(
+                    self._function, self._process, record.topic, floor_us=0, writers=writers
+                )
             stamped.append(readers[partition].stamp(record))
             header = dict(record.headers).get(origin.HEADER) or b""
             if stamped[-1].origin != header and (writer := origin.parse_writer(header, record.timestamp_ms)):

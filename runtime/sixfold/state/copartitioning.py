@@ -79,10 +79,7 @@ class Copartitioning:
 
         `rows` are the state rows that the handler wrote, including its timers. Raises CopartitioningError.
         """
-        named_prefix = timers.NAMED_PREFIX.encode()
-        if not any(
-            key.startswith(named_prefix) for (table, _), keys in rows.items() if table == timers.TABLE for key in keys
-        ):
+        if not any(timers.has_named(keys) for (table, _), keys in rows.items() if table == timers.TABLE):
             return
         self._has_named_timers = True
         if not self._confirmed_timers:
@@ -111,7 +108,9 @@ class Copartitioning:
             counts = ", ".join(
                 [f"{name} has {partitions} partitions", *(f"{other} {count}" for other, count in others)]
             )
-            raise self._error(counts, f"Give them the same number while they are empty. Otherwise {_REBUILD}")
+            has_tables = any([await self._bus.count_table_partitions(self._function.name, table) for table in tables])
+            advice = self._advise_growth() if has_tables else ""
+            raise self._error(counts, advice or f"Give them the same number while they are empty. Otherwise {_REBUILD}")
         if tables and creates_tables:
             table_partitions = list((await self._bus.create_tables(self._function.name, tables, partitions)).values())
         else:
@@ -145,9 +144,16 @@ class Copartitioning:
         """
         problem = f"{name} has {now} partitions, but had {before} when the state was created"
         if self._function.tables or self._has_named_timers:
-            return self._error(problem, f"To continue, {_REBUILD}", first)
+            advice = self._advise_growth() if now > before else ""
+            return self._error(problem, advice or f"To continue, {_REBUILD}", first)
         warning = f"events that are redelivered within {self._function.dedupe_s:g} s may be handled twice"
         return self._error(problem, f"Restart the function to continue; {warning}", first)
+
+    def _advise_growth(self) -> str:
+        function = self._function
+        if function.extension is not None or function.topic_patterns:
+            return ""
+        return f"To continue with the state, run `sixfold --app APP grow {function.name} --keep-state`"
 
     def _error(self, problem: str, fix: str, first: str = "") -> CopartitioningError:
         consequence = "rows of a key would be in different partitions"

@@ -73,7 +73,9 @@ class Expiry:
 
     async def _read_due_entries(self, table: str, time_ms: int) -> list[rows.IndexEntry]:
         """Returns the index entries for one step, and notes the time of the entry after them."""
-        page = await self._reader.scan_rows(table, self._number, start=rows.INDEX_START, limit=ENTRIES_MAX + 1)
+        page = await self._reader.scan_rows(
+            table, self._number, start=rows.INDEX_START, end=rows.DECLARATION_KEY, limit=ENTRIES_MAX + 1
+        )
         entries: list[rows.IndexEntry] = []
         key_bytes = 0
         for stored_key, _ in page:

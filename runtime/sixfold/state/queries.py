@@ -99,7 +99,7 @@ def _always_has_key(function: AnyFunction, cls: type[Event]) -> bool:
     return any(field.name == key_field and not models.allows_none(field.type) for field in models.list_fields(cls))
 
 
-class _BusReader:
+class CommittedRows:
     """The `TableReader` of a group for those who are not its members."""
 
     get_row_nowait = None
@@ -126,7 +126,7 @@ class _Query:
         self._clock = clock
         self._info = info
         self._partition = partition
-        self._reader = _BusReader(bus, info.function)
+        self._reader = CommittedRows(bus, info.function)
 
     async def _select_partitions(self, key: str | None = None) -> Sequence[int]:
         """Returns the partitions that can have `key`. For None, returns all: a prefix can begin keys of any partition."""

@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 INDEX_START = b"\xff"
 """All keys of rows sort before this key, and all index entries after it."""
+DECLARATION_KEY = b"\xffdeclaration"
+"""Key of what the function has declared for the table (`declarations.py`). All index entries sort before it."""
 _EXPIRES = 0xC1
 _HEADER = struct.Struct(">BQ")
 HEADER_BYTES = _HEADER.size

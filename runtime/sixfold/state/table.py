@@ -147,6 +147,8 @@ class Table(Generic[T]):
         self.codec: Codec[T] = get_codec(value_type)
         self._time_ms = time_ms
         self.event_key = event_key
+        self.checks_fields = False
+        """Whether each read looks for a renamed field. Without a declared type, a worker cannot do that at its start."""
         self._overlay = Overlay() if batch_writes is None else batch_writes
         self._own_writes = self._overlay.rows if batch_writes is None else {}
 
@@ -262,7 +264,7 @@ class Table(Generic[T]):
 
     def _decode(self, key: str, data: bytes) -> T:
         try:
-            return self.codec.decode(data)
+            return self.codec.decode_checked(data) if self.checks_fields else self.codec.decode(data)
         except RowTypeError as error:
             raise RowTypeError(f"{self._describe_row(key)}: {error}") from error.__cause__
 

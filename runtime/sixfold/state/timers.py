@@ -142,3 +142,9 @@ class Timers:
             return []
         self._set_ms_max = max((timer.set_ms for timer in self._timers.values()), default=0)
         return [(key, timer) for key, timer in self._timers.items() if timer.set_ms > time_ms]
+
+
+def has_named(keys: Iterable[bytes]) -> bool:
+    """Whether one of the timers that a handler has set or cancelled has a name."""
+    prefix = NAMED_PREFIX.encode()
+    return any(key.startswith(prefix) for key in keys)

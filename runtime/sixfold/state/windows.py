@@ -66,6 +66,8 @@ _WINDOW = "window/"
 _SESSIONS = "sessions/"
 _VALUES = "values/"
 _DUE = "due/"
+DUE_RANGE = (b"due/", b"due0")
+"""The keys of the index. It is empty if no window is open."""
 
 
 class InvalidTimeError(errors.PermanentError):
@@ -219,6 +221,17 @@ class _Rows:
 def _build_values_type(spec: Sliding) -> Any:
     input_type = spec.aggregate_type if spec.input_type is None else spec.input_type
     return list[tuple[int, input_type]]  # type: ignore[valid-type]
+
+
+def get_value_type(spec: Spec) -> Any:
+    """Returns the type of the rows that hold the values of the handler."""
+    return _build_values_type(spec) if isinstance(spec, Sliding) else spec.aggregate_type
+
+
+def get_value_range(spec: Spec) -> tuple[bytes, bytes]:
+    """Returns the first key of those rows, and a key after the last."""
+    prefix = (_VALUES if isinstance(spec, Sliding) else _WINDOW).encode()
+    return prefix, prefix + b"\xff"
 
 
 def _format_window_row(key: str, span: _Span) -> str:

@@ -55,6 +55,7 @@ from sixfold.resources import FunctionResources, ResourceError
 from sixfold.schema_registry import announcements, resolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.state import queries
+from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.topics import collect_required_topics
@@ -643,6 +644,7 @@ class Harness:
         rows: dict[bytes, bytes] = {}
         for partition in range(await self.bus.count_table_partitions(function.name, name)):
             rows.update(await self.bus.read_rows(function.name, name, partition))
+        rows.pop(DECLARATION_KEY, None)
         return rows
 
     def _on_change(self) -> None:

@@ -30,19 +30,46 @@ FLOOR_ROW = b"floor"
 _FUNCTION_SOURCE = b"/functions/"
 
 
+class Writers(msgspec.Struct, frozen=True, array_like=True):
+    """Whose origins a function accepts on one topic."""
+
+    names: tuple[bytes, ...]
+    """See `Topology.get_writers`."""
+    timer_hop: bytes | None
+    """The last hop of the function's own timers, if they write the topic."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all records are outside records."""
+        return not self.names and self.timer_hop is None
+
+    def accepts(self, header: bytes, record: Record) -> bool:
+        """Whether `record` inherits the origin in its `header`."""
+        writer = origin.parse_writer(header, record.timestamp_ms)
+        if writer is None:
+            return False
+        return writer in self.names or (self.timer_hop is not None and header.endswith(self.timer_hop))
+
+
+def find_writers(function: AnyFunction, process: Process, topic: str, names: Iterable[str] | None = None) -> Writers:
+    """Returns whose origins `function` accepts on `topic`. `names` replaces the writers in the process's topology."""
+    names = process.topology.get_writers(function.name, topic) if names is None else names
+    timer_hop = origin.format_timer_hop(function.name) if topic in function.feedback_topics else None
+    return Writers(tuple(sorted(name.encode() for name in names)), timer_hop)
+
+
 class OriginReader:
     """Computes the origins of one partition's records. Pass them in the order of their offsets."""
 
     def __init__(
-        self, function: AnyFunction, process: Process, topic: str, writers: Iterable[str], floor_us: int
+        self, function: AnyFunction, process: Process, topic: str, floor_us: int, writers: Iterable[str] | None = None
     ) -> None:
-        """`writers` are the names of the functions whose origins count on `topic`: see `Topology.get_writers`."""
+        """`writers` are the `names` of `find_writers`."""
         self.floor_us = floor_us
         """The latest time of an outside record so far."""
         self._function = function
         self._clock = process.clock
-        self._writers = {name.encode() for name in writers}
-        self._timer_hop = origin.format_timer_hop(function.name) if topic in function.feedback_topics else None
+        self.writers = find_writers(function, process, topic, writers)
         self._accepts_history = topic != function.retry_topic
         self._warned_us = floor_us
         self._topology = process.topology
@@ -53,13 +80,13 @@ class OriginReader:
     @property
     def is_sorted(self) -> bool:
         """Whether origins ascend with offsets, because all records are outside records."""
-        return not self._writers and self._timer_hop is None
+        return self.writers.is_empty
 
     def stamp(self, record: Record) -> Record:
         """Returns `record` with its origin."""
         headers = dict(record.headers)
         inherited = headers.get(origin.HEADER)
-        if inherited is not None and self._is_accepted(inherited, record):
+        if inherited is not None and self.writers.accepts(inherited, record):
             return msgspec.structs.replace(record, origin=inherited)
         if (source := headers.get("ce_source")) != self._checked_source:
             self._check_source(source, record)
@@ -77,12 +104,6 @@ class OriginReader:
             record, origin=origin.create(self.floor_us, record.topic, record.partition, record.offset)
         )
 
-    def _is_accepted(self, header: bytes, record: Record) -> bool:
-        writer = origin.parse_writer(header, record.timestamp_ms)
-        if writer is None:
-            return False
-        return writer in self._writers or (self._timer_hop is not None and header.endswith(self._timer_hop))
-
     def _check_source(self, source: bytes | None, record: Record) -> None:
         """Logs once if a function wrote an outside record although it is no part of a cycle."""
         self._checked_source = source
@@ -90,7 +111,7 @@ class OriginReader:
             return
         writer = source.removeprefix(_FUNCTION_SOURCE)
         name = writer.decode(errors="replace")
-        if writer in self._writers:
+        if writer in self.writers.names:
             cause = (
                 "it comes from a timer, or its function did not know this one when it wrote it; if that function still "
                 "runs without this one in its application, restart it with --app"
@@ -145,8 +166,7 @@ class OriginPartition(Partition):
     def load(self, function: AnyFunction, process: Process, metadata: str, row: bytes | None) -> None:
         """Continues with the floor of the previous owner, from the offset's `metadata` and the row `FLOOR_ROW`."""
         self._committed_floor_us = offset_metadata.decode_time(offset_metadata.FLOOR_PREFIX, metadata)
-        writers = process.topology.get_writers(function.name, self.tp.topic)
-        self._origins = OriginReader(function, process, self.tp.topic, writers, self._committed_floor_us)
+        self._origins = OriginReader(function, process, self.tp.topic, self._committed_floor_us)
         self._floors: deque[tuple[int, int]] = deque()
         """Offsets of uncommitted records that raised the floor, each with the new floor."""
         self._serial: SerialOrigins | None = None

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Protocol
 from sixfold import errors
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
-from sixfold.functions import PROGRESS_TABLE, SEEN_TABLE, AnyFunction
+from sixfold.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.expiry import Expiry
 from sixfold.state.row_cache import ROWS_MAX, Tables
+from sixfold.state.rows import DECLARATION_KEY
 from sixfold.state.table import RowTooLargeError, TableReader
 from sixfold.state.timer_store import TimerStore
 from sixfold.worker.settings import DEFAULT
@@ -275,6 +276,9 @@ class PartitionState:
         self.deduplicator: Deduplicator | None = None
         """Ids of handled events, for delivery "effectively-once"."""
         self.progress: Progress | None = None
+        self.unstored_declarations: dict[str, bytes] = {}
+        """By table: the declaration to commit with its first rows (`state/declarations.py`)."""
+        self._due_declarations: set[str] = set()
         self.partitions: list[Partition] = []
         """The partitions of this worker. The group assigns and revokes them together."""
         self.rejections = 0
@@ -309,6 +313,8 @@ class PartitionState:
         Later handlers see the rows at once; `on_stored` is called after the commit.
         """
         if rows and (timer_rows := rows.get((timers.TABLE, self.number))):
+            if NAMED_TIMERS_TABLE in self.unstored_declarations and timers.has_named(timer_rows):
+                self.store_declaration(NAMED_TIMERS_TABLE)
             stored = self.timers.apply_writes(timer_rows)
             if stored != timer_rows:
                 rows = {**rows, (timers.TABLE, self.number): stored}
@@ -327,6 +333,10 @@ class PartitionState:
             if self.expiry.note_writes(rows):
                 self._on_expiry()
 
+    def store_declaration(self, table: str) -> None:
+        """Adds the declaration of `table` to the next commit, also if that has no other rows of the table."""
+        self._due_declarations.add(table)
+
     def note_timer_output(self, record: NewRecord) -> None:
         """Notes that a timer published `record`, the output that was added last."""
         self._open_batch.timer_outputs.append(record)
@@ -338,6 +348,7 @@ class PartitionState:
         return bool(
             self._closed_batches
             or batch.outputs
+            or self._due_declarations
             or self.tables.has_staged_writes
             or any(partition.offset_advanced or partition.is_note_outdated for partition in self.partitions)
         )
@@ -356,13 +367,15 @@ class PartitionState:
         """
         batch = self._open_batch
         batch.state = self.tables.pop_writes()
+        if self.unstored_declarations:
+            batch.state = self._add_declarations(batch.state)
         if self.deduplicator is not None and (digests := self.deduplicator.pop_writes()):
             batch.state = {**batch.state, (SEEN_TABLE, self.number): digests}
             batch.size_bytes += compute_rows_bytes(digests)
         if self.progress is not None and (checkpoint := self.progress.pop_writes(has_rows=bool(batch.state))):
             batch.state = {**batch.state, (PROGRESS_TABLE, self.number): checkpoint}
         for partition in self.partitions:
-            if metadata := partition.encode_metadata():
+            if metadata := ";".join(filter(None, (partition.encode_metadata(), partition.copied_keys))):
                 batch.metadata[partition.tp] = metadata
             if metadata or partition.offset_advanced or partition.is_note_outdated:
                 batch.offsets[partition.tp] = partition.position
@@ -372,6 +385,15 @@ class PartitionState:
         self._closed_batches.append(batch)
         self._open_batch = CommitBatch(self)
         return batch
+
+    def _add_declarations(self, state: State) -> State:
+        tables = self._due_declarations | {table for table, _ in state}
+        self._due_declarations = set()
+        extended = dict(state)
+        for table in sorted(tables & self.unstored_declarations.keys()):
+            written = state.get((table, self.number), {})
+            extended[table, self.number] = {**written, DECLARATION_KEY: self.unstored_declarations.pop(table)}
+        return extended
 
 
 RECORD_BYTES = 200
@@ -389,6 +411,7 @@ class Partition:
         "backlog_records",
         "base",
         "commits_attempts",
+        "copied_keys",
         "deduplicator",
         "highest",
         "is_ahead",
@@ -455,6 +478,8 @@ class Partition:
         """Number of failed attempts by offset, for unfinished records."""
         self.commits_attempts = True
         """Whether those attempts also count for the partition's next owner."""
+        self.copied_keys = ""
+        """For a `NAME.key-by`: the part `keys:` of each commit."""
         self.journal_number = 0
         """Number of this partition in the journal."""
         self.suspects: set[int] = set()

@@ -22,7 +22,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.bus import has_transactions, offset_metadata, supports_static_membership
+from sixfold.bus import has_transactions, supports_static_membership
 from sixfold.bus.base import (
     BusError,
     BusUnavailableError,
@@ -32,9 +32,10 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
-from sixfold.functions import INTERNAL_TABLES, PROGRESS_TABLE, AnyFunction
+from sixfold.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.pause import PausedError, PauseReader
 from sixfold.process import Process
+from sixfold.state import changes
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
 from sixfold.state.journal import Journal
@@ -44,19 +45,19 @@ from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.dispatcher import Dispatcher
 from sixfold.worker.event_time.coordinator import TimeCoordinator
 from sixfold.worker.event_time.partition import TimeOrderedPartition
-from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.expiry_service import ExpiryService
 from sixfold.worker.extension import Extension, WorkerParts
 from sixfold.worker.fetcher import Fetcher, FetchLock
 from sixfold.worker.merge import Merger, select_merged_topics
-from sixfold.worker.origins import FLOOR_ROW, OriginPartition, stamp_serially
+from sixfold.worker.origins import OriginPartition, stamp_serially
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, to_queued
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.row_locks import LockingPartition
 from sixfold.worker.settings import DEFAULT, EXACTLY_ONCE_BACKLOG, REVOKE_SHARE, DrainTimeouts, WorkerSettings
+from sixfold.worker.takeover import StoredState, Takeover
 from sixfold.worker.timer_gate import TimerGate
 from sixfold.worker.timer_service import TimerService
 from sixfold.worker.topic_monitor import TopicMonitor
@@ -88,7 +89,7 @@ class ProgressSnapshot(NamedTuple):
     joined: bool
     """Whether the worker is a member of its group."""
     fetches: int
-    """Number of fetches that returned, successful or not."""
+    """Number of fetches that returned, successful or not. A page of rows that a takeover has checked counts as one."""
     progress_counters: tuple[int, ...]
     """Counters that change when a record is fetched, tried, finished or committed, and at each rebalance."""
     is_waiting: bool
@@ -232,6 +233,7 @@ class Worker:
             tables=(*function.tables, *INTERNAL_TABLES),  # also timers that an earlier version of its code has set
             placement=settings.placement,
         )
+        self._takeover = Takeover(function, process, self._consumer)
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
         self._committer = Committer(
             function.name,
@@ -351,6 +353,7 @@ class Worker:
         topic_specs = await self._topic_monitor.start()
         self._outputs.update_topics(topic_specs)
         await self._copartitioning.start(topic_specs)
+        await changes.check_key_by(self._process, self.function)
         self._has_start_offsets = await self._check_start_offsets(topic_specs)
         tasks: list[asyncio.Task[Any]] = []
         try:
@@ -480,7 +483,7 @@ class Worker:
         counters, partitions = self.counters, self._fetcher.partitions.values()
         return ProgressSnapshot(
             joined=self._opened,
-            fetches=self._fetcher.fetch_count,
+            fetches=self._fetcher.fetch_count + self._takeover.checked_pages,
             progress_counters=(
                 counters.records,
                 counters.attempts,
@@ -558,9 +561,8 @@ class Worker:
         if await self._is_paused():
             raise PausedError(f"{self.function.name} is paused")
         numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
-        metadata_by_partition = {tp: await self._consumer.metadata(tp) for tp in partitions}
-        self._check_finished_records(bases, metadata_by_partition)
-        progress_rows = await self._read_progress_rows({tp.partition for tp in partitions})
+        stored = await self._takeover.read_states(partitions)
+        metadata_by_partition = await self._takeover.read_metadata(bases, stored)
         assigned = []
         for tp, base in bases.items():
             metadata = metadata_by_partition[tp]
@@ -568,18 +570,21 @@ class Worker:
                 tp, self._consumer, state=self._get_or_create_state(tp.partition), base=base, metadata=metadata
             )
             partition.commits_attempts = not self._settings.stops_at_dead_letter  # the old version gets all attempts
+            partition.copied_keys = self._takeover.encode_keys(tp.topic)
             self._fetcher.partitions[tp] = partition
             assigned.append(partition)
             # With "latest", reading would otherwise start at the end again, and skip records that arrived meanwhile.
             # A time-ordered function waits for the committed offset, which can be missing or lie before `base`.
-            if (self.function.start.at == "latest" and not metadata) or isinstance(partition, OriginPartition):
+            # The check of `key_by=` looks for an offset of `NAME.by-key`.
+            needs_offset = self.function.start.at == "latest" or bool(self.function.key_by)
+            if (needs_offset and not metadata) or isinstance(partition, OriginPartition):
                 partition.offset_advanced = True
                 self._committer.add(partition, 0, records=0)
             if self._journal is not None:
                 partition.journal_number = numbers[tp]
                 self._mark_suspects(partition, self._journal.interrupted_attempts.pop(tp, {}))
         for partition in assigned:
-            self._load_progress(partition, metadata_by_partition[partition.tp], progress_rows)
+            self._load_progress(partition, metadata_by_partition[partition.tp], stored.get(partition.tp.partition))
         for partition in assigned:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                 await self._timer_service.load_partition(partition)
@@ -594,39 +599,21 @@ class Worker:
         self._assignments += 1
         self._log.info("partitions assigned", action="assigned", partitions=_format_partitions(partitions))
 
-    def _check_finished_records(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
-        """Raises DeclarationError if the tables include records beyond an offset, which time order cannot skip."""
-        if self._time is None or not self.function.tables:
-            return
-        if partitions := [tp for tp, base in bases.items() if offset_metadata.decode(base, texts[tp])]:
-            raise errors.DeclarationError(
-                f"{self.function.name}: its tables include events after the committed offsets of "
-                f'{_format_partitions(partitions)}, which ordering="time" would count twice; run it with its previous '
-                "ordering until it has no lag, stop it, and change the ordering then"
-            )
-
-    async def _read_progress_rows(self, numbers: Iterable[int]) -> dict[int, bytes | None]:
-        """Returns what time order has stored for each partition number. Omits numbers that were revoked meanwhile."""
-        rows: dict[int, bytes | None] = dict.fromkeys(numbers)
-        if self._time is None and not (self._partition_class is OriginPartition and self.function.tables):
-            return rows
-        key = FLOOR_ROW if self._time is None else CHECKPOINT_ROW
-        for number in sorted(rows):
-            try:
-                rows[number] = await self._consumer.get_row(PROGRESS_TABLE, number, key)
-            except FencedError:
-                del rows[number]
-        return rows
-
-    def _load_progress(self, partition: Partition, metadata: str, rows: Mapping[int, bytes | None]) -> None:
-        row = rows.get(partition.tp.partition)
+    def _load_progress(self, partition: Partition, metadata: str, stored: StoredState | None) -> None:
+        """`stored` is None if the partition was revoked meanwhile."""
+        floor_row, checkpoint, outdated = stored or StoredState(None, None, {})
         if isinstance(partition, OriginPartition):
-            partition.load(self.function, self._process, metadata, row)
+            partition.load(self.function, self._process, metadata, floor_row)
         elif isinstance(partition, LockingPartition):
             partition.attach(self._dispatcher.submit, self._settings.unfinished_records_max)
         elif isinstance(partition, TimeOrderedPartition) and self._time is not None:
-            self._time.add_partition(partition, row, metadata)
-        if partition.tp.partition not in rows:
+            self._time.add_partition(partition, checkpoint, metadata)
+        for table, row in outdated.items():
+            partition.state.unstored_declarations[table] = self._takeover.table_check.encoded[table]
+            if row is not None:
+                partition.state.store_declaration(table)
+                self._committer.add(partition, 0, records=0)
+        if stored is None:
             self._dispatcher.remove_partition(partition)
 
     def _mark_suspects(self, partition: Partition, attempts: Mapping[int, int]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.runtime.sample_events import ONE, Bill, Order, create_record
 from tests.support.waiting import eventually
 
-from sixfold import Context, Retry, TemporaryError, errors, function, rewind
+from sixfold import Context, Retry, TemporaryError, function, rewind
 from sixfold.bus import Record, TopicPartition, offset_metadata
 from sixfold.functions import AnyFunction, FunctionDefinitionError
 from sixfold.testing import Harness
@@ -77,7 +77,7 @@ def declare_counter(failing: set[bytes]) -> AnyFunction:
     return count
 
 
-async def test_finished_records_stop_time_order_and_warn_a_rewind(tmp_path: Path) -> None:
+async def test_finished_records_warn_a_rewind_and_are_skipped_by_time_order(tmp_path: Path) -> None:
     failing = {b"slow"}
     count = declare_counter(failing)
     async with Harness(count, topics=ONE, data_dir=tmp_path) as harness:
@@ -96,10 +96,7 @@ async def test_finished_records_stop_time_order_and_warn_a_rewind(tmp_path: Path
     assert not any("count twice" in warning for warning in warnings[3])
 
     failing.clear()
-    with pytest.raises(errors.DeclarationError, match="would count twice"):
-        async with Harness(dataclasses.replace(count, ordering="time"), topics=ONE, data_dir=tmp_path) as harness:
-            await harness.until_idle()
-    async with Harness(dataclasses.replace(count, ordering="partition"), topics=ONE, data_dir=tmp_path) as harness:
+    async with Harness(dataclasses.replace(count, ordering="time"), topics=ONE, data_dir=tmp_path) as harness:
         await harness.until_idle()
         assert await harness.table(count, "counts") == {"slow": 1, "fast": 2}
 

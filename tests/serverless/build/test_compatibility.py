@@ -162,7 +162,8 @@ async def test_events_and_rows_on_the_bus_must_be_readable(shop: Shop) -> None:
     assert await shop.check_schemas() == ""
     assert "cannot read the events of a program with the latest" in await shop.check_schemas(placed="tax: int")
     assert "latest schema on the bus cannot read the new events" in await shop.check_schemas(counted="cents: str")
-    assert "the stored value does not have the type Total" in await shop.check_schemas(row="euros: int")
+    assert "the stored value does not have the type Total" in await shop.check_functions(shop.load(row="euros: int"))
+    assert "a renamed field would lose its value" in await shop.check_functions(shop.load(row="euros: int = 0"))
 
     async def check_after_upgrade() -> str:
         shop.load(placed="tax: int")

@@ -14,8 +14,8 @@ import apsw
 
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.assignment import Subscription, assign_numbers
-from sixfold.bus.base import EARLIEST, LATEST
+from sixfold.bus.assignment import Subscription, assign_numbers, select_inputs
+from sixfold.bus.base import EARLIEST, LATEST, GroupConflictError
 from sixfold.bus.embedded import protocol
 from sixfold.bus.embedded.metadata import GroupOffsets, TopicCatalog
 from sixfold.bus.embedded.protocol import Session
@@ -262,6 +262,9 @@ class Coordinator:
         if missing and not join.claims:
             self._reject(session, join, validation.unknown_topic_error(missing[0]))
             return
+        if not join.claims and (error := self._find_conflict(join)):
+            self._reject(session, join, error)
+            return
         group = self._groups.setdefault(join.group, Group())
         member = _Member(session, join, self._next_number, set(join.claims))
         self._next_number += 1
@@ -282,6 +285,24 @@ class Coordinator:
         self._members[member.number] = self._by_consumer[session.number, join.consumer] = member
         session.push(protocol.Joined(consumer=join.consumer, assigned=retained))
         self.rebalance([join.group], prefer)
+
+    def _find_conflict(self, join: protocol.Join) -> GroupConflictError | None:
+        """Returns an error if the group has a member without a common input topic. Both would get too few partitions."""
+        topics = select_inputs(join.group, join.topics)
+        predecessor = self._find_static_member(join)
+        for member in self._members.values():
+            other = member.join
+            is_release = 0 < other.placement.priority != join.placement.priority > 0
+            if other.group != join.group or member is predecessor or member.number in self._disconnected or is_release:
+                continue
+            other_topics = select_inputs(join.group, other.topics)
+            if topics and other_topics and topics.isdisjoint(other_topics):
+                return GroupConflictError(
+                    f"expected the members of the group {join.group!r} to read {', '.join(sorted(topics))}, found one "
+                    f"that reads {', '.join(sorted(other_topics))}. Give one of the two functions another name=. If "
+                    "that is an older version of this function, stop it first"
+                )
+        return None
 
     def _is_current(self, join: protocol.Join, partition: int) -> bool:
         """Whether nobody else has committed for a claimed partition since the member got it."""

@@ -23,6 +23,7 @@ from sixfold.bus.base import (
     BusUnavailableError,
     DiskFullError,
     FencedError,
+    GroupConflictError,
     Placement,
     RecordTooLargeError,
     TopicConflictError,
@@ -466,6 +467,7 @@ Response = Welcome | Reply | Push
 _KINDS: dict[str, type[errors.SixfoldError]] = {
     kind.__name__: kind
     for kind in (
+        GroupConflictError,
         BusError,
         BusUnavailableError,
         UnknownTopicError,

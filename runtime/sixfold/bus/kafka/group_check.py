@@ -9,7 +9,7 @@ A group counts as this function's if they have an input topic in common, so that
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from aiokafka import errors as kafka
@@ -18,14 +18,13 @@ from aiokafka.protocol.admin import DescribeGroupsRequest
 from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int8, Int16, Int32, Schema
 
+from sixfold.bus.assignment import select_inputs
 from sixfold.bus.base import GroupConflictError
 from sixfold.bus.kafka import aiokafka_internals, error_codes
 from sixfold.bus.kafka.admin import TopicAdmin
 
 PROTOCOL = "sixfold-copartition"
 """Name of the assignment strategy of Sixfold's consumers."""
-_DERIVED_SUFFIXES = (".retry", ".by-key")
-"""Input topics that are named after the function. Another function of that name has them too."""
 _INACTIVE_STATES = ("Empty", "Dead")
 NAMES_SHOWN_MAX = 5
 
@@ -82,11 +81,11 @@ async def check_members(admin: TopicAdmin, group: str, topics: Collection[str], 
     during a rebalance.
     """
     members = await admin.call(f"describing the group {group!r}", lambda client: _fetch_members(client, group))
-    own_topics = _select_inputs(group, topics)
+    own_topics = select_inputs(group, topics)
     is_shared = False
     for other in members:
         is_predecessor = member is not None and other.member_id.startswith(f"{member}-")
-        other_topics = set() if is_predecessor else _select_inputs(group, _parse_subscription(other.metadata))
+        other_topics = set() if is_predecessor else select_inputs(group, _parse_subscription(other.metadata))
         if own_topics and other_topics and own_topics.isdisjoint(other_topics):
             raise GroupConflictError(
                 f"expected the members of the group {group!r} to read {_format_names(own_topics)}, found one at "
@@ -99,10 +98,10 @@ async def check_members(admin: TopicAdmin, group: str, topics: Collection[str], 
 
 async def check_group(admin: TopicAdmin, group: str, topics: Collection[str], member: str | None) -> None:
     """As `check_members`, but also raises GroupConflictError if the group has only offsets of other topics."""
-    own_topics = _select_inputs(group, topics)
+    own_topics = select_inputs(group, topics)
     if await check_members(admin, group, topics, member) or not own_topics:
         return
-    committed_topics = _select_inputs(group, {partition.topic for partition in await admin.committed(group)})
+    committed_topics = select_inputs(group, {partition.topic for partition in await admin.committed(group)})
     if committed_topics and own_topics.isdisjoint(committed_topics):
         raise GroupConflictError(
             f"expected the group {group!r} to be new or to have offsets of {_format_names(own_topics)}, found only "
@@ -156,10 +155,6 @@ def _parse_subscription(metadata: bytes) -> list[str]:
     with contextlib.suppress(ValueError):
         return list(ConsumerProtocolMemberMetadata.decode(metadata).subscription or ())
     return []
-
-
-def _select_inputs(group: str, topics: Iterable[str]) -> set[str]:
-    return set(topics).difference(group + suffix for suffix in _DERIVED_SUFFIXES)
 
 
 def _format_names(names: Collection[str]) -> str:

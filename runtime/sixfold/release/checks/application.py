@@ -65,7 +65,7 @@ class Checks:
 
     async def check_schemas(self, process: Process) -> Report:
         problems = await events.find_problems(process, self._usages, self._request)
-        problems += await tables.find_problems(process, self._consumers, self._manifest, self._request.live)
+        problems += tables.find_problems(self._consumers, self._manifest, self._request.live)
         detail = f"{_count(len(self._usages), 'event type')}, {_count(len(self._manifest.tables), 'typed table')}"
         return Report(problems=tuple(problems), detail=detail)
 

@@ -6,6 +6,8 @@ from typing import Any
 
 import msgspec
 
+from sixfold.state.declarations import Input
+
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
 """The checks, in their order."""
 PROBLEMS_MAX = 20
@@ -19,19 +21,6 @@ class EventSchema(msgspec.Struct, frozen=True, kw_only=True):
     schema: Any
     is_read: bool
     is_written: bool
-
-
-class Input(msgspec.Struct, frozen=True, kw_only=True):
-    """An event type that a function consumes."""
-
-    type: str
-    """Empty for records that are not decoded."""
-    topic: str
-    """The topic of the original records, or a pattern."""
-    key: str = ""
-    """The field by which the function gets them, in quotes, or `ALL`."""
-    is_copied: bool = False
-    """Whether the type is in `key_by=`."""
 
 
 class Layout(msgspec.Struct, frozen=True, kw_only=True):

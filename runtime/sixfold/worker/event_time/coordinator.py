@@ -19,7 +19,7 @@ from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time import rounds
 from sixfold.worker.event_time.partition import NO_CHECKPOINT, TimeOrderedPartition
-from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Round, Sequencer
+from sixfold.worker.event_time.sequencer import RELEASED_RECORDS, Checkpoint, Round, Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.origins import OriginReader
 from sixfold.worker.partition import Partition, PartitionState
@@ -101,13 +101,12 @@ class TimeCoordinator:
             _, sequencer = self._sequencers.popitem()
             sequencer.buffer.close()
 
-    def add_partition(self, partition: TimeOrderedPartition, row: bytes | None, metadata: str) -> None:
-        """Sets a newly assigned partition to its checkpoint, the stored `row`. Its time advances after `enable`."""
+    def add_partition(self, partition: TimeOrderedPartition, stored: Checkpoint | None, metadata: str) -> None:
+        """Sets a newly assigned partition to the `stored` checkpoint of its number. Its time advances after `enable`."""
         state = partition.state
         sequencer = state.progress if isinstance(state.progress, Sequencer) else Sequencer(state, self._count_straggler)
-        checkpoint = sequencer.load(row).get(partition.tp.topic, NO_CHECKPOINT)
-        writers = self._process.topology.get_writers(self._function.name, partition.tp.topic)
-        origins = OriginReader(self._function, self._process, partition.tp.topic, writers, checkpoint.floor_us)
+        checkpoint = sequencer.load(stored).get(partition.tp.topic, NO_CHECKPOINT)
+        origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint, metadata)
         sequencer.partitions[partition.tp.topic] = partition
         sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition

@@ -7,6 +7,7 @@ frontier is handled. From `read` on, such a record is a straggler that has not b
 
 from __future__ import annotations
 
+import bisect
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
@@ -17,7 +18,7 @@ from sixfold import origin
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Record
 from sixfold.worker.event_time.buffer import Entry
-from sixfold.worker.origins import OriginReader
+from sixfold.worker.origins import OriginReader, Writers
 from sixfold.worker.partition import Partition, estimate_backlog_bytes
 
 WAITING_RECORDS_MAX = 5_000
@@ -36,6 +37,10 @@ class PartitionCheckpoint(msgspec.Struct, frozen=True, array_like=True):
     outside_end: int
     """Outside records are handled in the order of their offsets, and exactly those below this one are. Their origins
     cannot tell that, because compaction may remove the record that had raised their floor."""
+    writers: Writers | None = None
+    """Whose origins the records had. With other writers, the frontier would describe other records."""
+    frontier: bytes = b""
+    """Set if the function no longer reads the topic: the frontier at that time."""
 
 
 NO_CHECKPOINT = PartitionCheckpoint(offset=0, floor_us=0, read=0, outside_end=0)
@@ -118,6 +123,8 @@ class TimeOrderedPartition(Partition):
         highest_key = key = b""
         for record in map(self._origins.stamp, new_records):
             key = build_sort_key(record)
+            if self._finished_ranges and self._is_listed(record.offset):
+                continue
             if key > sequencer.released:
                 entries.append((key, record))
                 highest_key = max(highest_key, key)
@@ -132,6 +139,11 @@ class TimeOrderedPartition(Partition):
             self.offset_advanced = sequencer.has_changed = True
         sequencer.add(entries)
         return new_records
+
+    def _is_listed(self, offset: int) -> bool:
+        """Whether the list of another ordering has `offset` as finished (`worker/progress.py`)."""
+        index = bisect.bisect_right(self._finished_ranges, offset, key=lambda span: span[0])
+        return index > 0 and offset < self._finished_ranges[index - 1][1]
 
     def read_to(self, offset: int) -> None:
         if offset > self.next_offset:
@@ -183,7 +195,8 @@ class TimeOrderedPartition(Partition):
         offset, floor_us = (
             (chunks[0].first_offset, chunks[0].floor_us) if chunks else (self.next_offset, self._origins.floor_us)
         )
-        return PartitionCheckpoint(offset, floor_us, max(read, self._stored_read), self._outside_end)
+        read = max(read, self._stored_read)
+        return PartitionCheckpoint(offset, floor_us, read, self._outside_end, self._origins.writers)
 
     @property
     def position(self) -> int:
@@ -192,7 +205,11 @@ class TimeOrderedPartition(Partition):
     def encode_metadata(self) -> str:
         """Returns the frontier's time, for which downstream functions wait, the failed attempts, and how far was read."""
         checkpoint = self.build_checkpoint()
+        while self._finished_ranges and self._finished_ranges[0][1] <= checkpoint.offset:
+            self._finished_ranges.popleft()
+        listed = [(max(first, checkpoint.offset), end) for first, end in self._finished_ranges]
         texts = (
+            offset_metadata.encode(checkpoint.offset, listed),
             offset_metadata.encode_time(offset_metadata.FRONTIER_PREFIX, origin.get_time_us(self.sequencer.frontier)),
             offset_metadata.encode_attempts(checkpoint.offset, self.attempts if self.commits_attempts else {}),
             offset_metadata.encode_read(checkpoint.offset, max(checkpoint.read, checkpoint.outside_end)),

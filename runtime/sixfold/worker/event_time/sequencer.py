@@ -63,19 +63,25 @@ class Sequencer:
         """When the next window is due, by table. A table is missing after it was written."""
         self.has_unread_feedback = False
         """Whether timers have published events to the function itself, and the end offsets were not read since."""
+        self._unread_topics: dict[str, PartitionCheckpoint] = {}
+        """Entries of the topics that the function no longer reads. A later version may read them again."""
         self._on_straggler = on_straggler
         self._straggler_numbers = itertools.count()
 
-    def load(self, row: bytes | None) -> Mapping[str, PartitionCheckpoint]:
-        """Continues at the stored checkpoint `row`, and returns its entries by topic.
+    def load(self, checkpoint: Checkpoint | None) -> Mapping[str, PartitionCheckpoint]:
+        """Continues at the stored `checkpoint`, and returns its entries by topic.
 
         It omits a topic whose offset was moved back, or that was created again. Old records of that topic are then
         stragglers. If this applies to all topics that were read, the function starts again without a frontier.
         """
-        if row is None:
+        if checkpoint is None:
             return {}
-        checkpoint = msgspec.msgpack.decode(row, type=Checkpoint)
         bases = {partition.tp.topic: partition.base for partition in self.state.partitions}
+        self._unread_topics = {
+            topic: msgspec.structs.replace(entry, frontier=entry.frontier or checkpoint.frontier)
+            for topic, entry in checkpoint.partitions.items()
+            if topic not in bases and max(entry.read, entry.outside_end) > entry.offset
+        }
         stored = {topic: entry for topic, entry in checkpoint.partitions.items() if topic in bases}
         valid = {topic: entry for topic, entry in stored.items() if bases[topic] >= entry.offset}
         if len(valid) < len(stored) and not any(entry.read for entry in valid.values()):
@@ -90,7 +96,7 @@ class Sequencer:
             return {}
         self.has_changed = False
         entries = {topic: partition.build_checkpoint() for topic, partition in self.partitions.items()}
-        return {CHECKPOINT_ROW: msgspec.msgpack.encode(Checkpoint(self.frontier, entries))}
+        return {CHECKPOINT_ROW: msgspec.msgpack.encode(Checkpoint(self.frontier, self._unread_topics | entries))}
 
     @property
     def is_accepting(self) -> bool:

@@ -1,0 +1,354 @@
+"""The check of a changed declaration: whether a function can continue with the offsets and rows that it finds.
+
+A worker calls `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
+`sixfold release` calls both for the new code. They change nothing, so the previous version can still continue. Progress
+beyond an offset needs no check, because `worker/progress.py` converts it for each ordering.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fnmatch
+import functools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import errors, key_by, row_codec
+from sixfold.bus import binding, reader
+from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
+from sixfold.process import Process
+from sixfold.schema_registry import resolver
+from sixfold.state import declarations, row_types, rows, timers, windows
+from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Declaration, Input
+from sixfold.state.overlay import TableReader
+from sixfold.state.queries import CommittedRows
+from sixfold_events import DecodeError
+from sixfold_events.event import get_key
+
+SAMPLE_RECORDS = 100
+"""How many of the last records of each partition are read to learn their key."""
+PAGE_ROWS = 2_000
+_NEW_NAME = "undo the change, or give the function a new name= (docs/guides/changes.md)"
+
+
+class IncompatibleChangeError(errors.DeclarationError):
+    """The function would repeat or skip events, or would not find its state. The message names the cure."""
+
+
+def get_group(name: str, item: Input) -> str:
+    """Returns the consumer group that reads the topic of `item` for the function `name`."""
+    return name + key_by.SUFFIX if item.is_copied else name
+
+
+def format_count(count: int) -> str:
+    """Returns a number of events as text."""
+    return f"{count or 'no'} event{'' if count == 1 else 's'}"
+
+
+async def list_partitions(bus: Bus, pattern: str) -> list[TopicPartition]:
+    """Returns the partitions of a topic, or of the topics that match a pattern. Omits topics that this user may not see."""
+    is_pattern = any(character in pattern for character in "*?[")
+    specs = {} if is_pattern else await bus.topics([pattern])
+    counts = await bus.count_partitions() if is_pattern else {name: spec.partitions for name, spec in specs.items()}
+    return [
+        TopicPartition(topic, number)
+        for topic, count in counts.items()
+        if not is_pattern or (fnmatch.fnmatchcase(topic, pattern) and not topic.endswith(INTERNAL_TOPIC_SUFFIXES))
+        for number in range(count)
+    ]
+
+
+async def find_starts(bus: Bus, group: str, pattern: str, start: Start) -> dict[TopicPartition, int]:
+    """Returns the offset at which the group would continue in each partition of a topic."""
+    committed, starts = await bus.committed(group), {}
+    for partition in await list_partitions(bus, pattern):
+        offsets = await bus.offsets(partition)
+        if partition in committed or start.at == "earliest":
+            starts[partition] = max(offsets.start, committed.get(partition, 0))
+        elif start.at == "latest":
+            starts[partition] = offsets.end
+        else:
+            starts[partition] = await bus.offset_at(partition, start.timestamp_ms)
+    return starts
+
+
+async def count_unread(bus: Bus, group: str, pattern: str, start: Start = EARLIEST) -> int:
+    """Counts offsets, so other types in the same topic and the markers of transactions count too."""
+    starts = await find_starts(bus, group, pattern, start)
+    ends = await reader.end_offsets(bus, starts)
+    return sum(max(0, ends[partition] - offset) for partition, offset in starts.items())
+
+
+async def find_skipped_events(bus: Bus, function: AnyFunction, previous: Sequence[Input]) -> str:
+    """Describes the events that `function` would skip because their type has moved to another topic; else empty."""
+    inputs = declarations.list_inputs(function)
+    for old in () if function.topic_patterns else previous:
+        moved = next((item for item in inputs if item.type and item.type == old.type and item.topic != old.topic), None)
+        if moved is None:
+            continue
+        group = get_group(function.name, old)
+        has_read = any(offset for tp, offset in (await bus.committed(group)).items() if _matches(tp, old))
+        if has_read and (count := await count_unread(bus, group, old.topic)):
+            return (
+                f"it now reads {old.type} from {moved.topic}, and would skip {format_count(count)} in {old.topic}; "
+                "make the change when the previous version has handled them"
+            )
+    return ""
+
+
+def _matches(partition: TopicPartition, item: Input) -> bool:
+    return fnmatch.fnmatchcase(partition.topic, item.topic)
+
+
+async def has_rows(table_reader: TableReader, table: str, number: int, kind: str) -> bool:
+    """Whether a partition of a table has rows, open windows or named timers. `kind` is `Declaration.kind`."""
+    if kind == NAMED_TIMERS:  # far timers are stored by their time, so any timer counts
+        table, start, end = TIMERS_TABLE, b"", timers.SUMMARY_KEY
+    elif kind == PLAIN_TABLE:
+        start, end = b"", rows.INDEX_START
+    else:
+        start, end = windows.DUE_RANGE
+    return bool(await table_reader.scan_rows(table, number, start=start, end=end, limit=1))
+
+
+async def check_key_by(process: Process, function: AnyFunction) -> None:
+    """Raises IncompatibleChangeError if a type has got or lost `key_by=`, or has another key there.
+
+    `function` may also be a `NAME.key-by`. Both check it, so that no event is copied for a function that is rejected.
+    """
+    target = function.target if isinstance(function, key_by.KeyByFunction) else function
+    bus = process.require_bus()
+    by_key_partitions = await list_partitions(bus, target.by_key_topic)
+    if not target.key_by and not by_key_partitions:
+        return
+    check = _KeyByCheck(process, target, by_key_partitions)
+    await check.load()
+    for item in declarations.list_inputs(target):
+        if problem := await (check.find_copied_problem(item) if item.is_copied else check.find_direct_problem(item)):
+            raise IncompatibleChangeError(f"{target.name}: {problem}")
+
+
+class _KeyByCheck:
+    """Compares a function's `key_by=` with the offsets of its two consumer groups."""
+
+    def __init__(self, process: Process, function: AnyFunction, by_key_partitions: Sequence[TopicPartition]) -> None:
+        self._process = process
+        self._bus = process.require_bus()
+        self._function = function
+        self._by_key_partitions = by_key_partitions
+        self._direct_topics = {item.topic for item in declarations.list_inputs(function) if not item.is_copied}
+
+    async def load(self) -> None:
+        name = self._function.name
+        self._handled = await self._bus.committed(name)
+        self._copied = await self._bus.committed(name + key_by.SUFFIX)
+        self._metadata = await self._bus.committed_metadata(name + key_by.SUFFIX)
+        self._copy_ends = await reader.end_offsets(self._bus, self._by_key_partitions)
+
+    def _get_stored_keys(self, item: Input) -> set[str]:
+        """Returns the hashes of the keys under which the type of `item` was copied."""
+        if not any(self._copy_ends.values()) and not any(self._copied.values()):
+            return set()
+        stored = (declarations.decode_keys(text) for tp, text in self._metadata.items() if tp.topic == item.topic)
+        return {key for keys in stored if (key := keys.get(declarations.hash_text(item.type)))}
+
+    async def find_direct_problem(self, item: Input) -> str:
+        return _explain_new_group(item) if self._get_stored_keys(item) else ""
+
+    async def find_copied_problem(self, item: Input) -> str:
+        stored_keys = self._get_stored_keys(item)
+        if not stored_keys:
+            return _explain_new_group(item) if await self._was_handled_directly(item) else ""
+        if stored_keys == {declarations.hash_text(item.key)} or not await self._depends_on_key():
+            return ""
+        if await _has_declared_keys(self._process, self._function, item, self._copy_ends):
+            return ""
+        return f"the key of {item.type} is now {item.key}, but the state is stored by another key; {_NEW_NAME}"
+
+    async def _was_handled_directly(self, item: Input) -> bool:
+        handled = {tp: offset for tp, offset in self._handled.items() if tp.topic == item.topic and offset}
+        if item.topic in self._direct_topics:  # both groups read it, so its offsets do not tell
+            if handled and not self._handled.keys() & self._by_key_partitions:
+                return True
+        elif handled:  # `sixfold grow --keep-state` has copied the offsets if none is behind
+            return any(self._copied.get(tp, 0) < offset for tp, offset in handled.items())
+        # On Kafka, rows can be stored before the first offset is committed.
+        inputs = [old for stored in await self._read_used_declarations() for old in stored.inputs]
+        return any(old.type == item.type and not old.is_copied for old in inputs) and not any(self._copied.values())
+
+    async def _depends_on_key(self) -> bool:
+        """Whether there is state under the old key, or a copy with that key that would create some."""
+        if await self._read_used_declarations():
+            return True
+        function = self._function
+        return bool(function.tables) and bool(await count_unread(self._bus, function.name, function.by_key_topic))
+
+    async def _read_used_declarations(self) -> list[Declaration]:
+        """Returns the stored declarations of the table partitions that have rows."""
+        name, used = self._function.name, []
+        table_reader = CommittedRows(self._bus, name)
+        for table in declarations.describe(self._function):
+            for number in range(await self._bus.count_table_partitions(name, table)):
+                row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
+                stored = None if row is None else declarations.decode(name, table, row)
+                if stored is not None and await has_rows(table_reader, table, number, stored.kind):
+                    used.append(stored)
+        return used
+
+
+def _explain_new_group(item: Input) -> str:
+    change = "now has key_by=, but was handled without it" if item.is_copied else "was handled with key_by="
+    return f"{item.type} {change}, so events of {item.topic} would be handled again or skipped; {_NEW_NAME}"
+
+
+async def _has_declared_keys(
+    process: Process, function: AnyFunction, item: Input, ends: Mapping[TopicPartition, int]
+) -> bool:
+    """Whether the last events of `item` before the offsets `ends` have the keys that `function` would give them.
+
+    Then only the name of the key has changed. False if no event shows that.
+    """
+    if item.key == "ALL":
+        return False
+    cls = next(cls for cls in function.on if cls.__event__.type == item.type)
+    field, is_confirmed = function.key_by.get(cls), False
+    for record in map(binding.verify, await _read_last_records(process.require_bus(), ends)):
+        if record.value is None or dict(record.headers).get("ce_type", item.type.encode()) != item.type.encode():
+            continue
+        with contextlib.suppress(DecodeError):
+            event = await resolver.decode_with_lookup(
+                process, functools.partial(process.registry.decode_as, cls, record.value, record.headers)
+            )
+            if record.key != get_key(event, field if isinstance(field, str) else None):
+                return False
+            is_confirmed = True
+    return is_confirmed
+
+
+async def _read_last_records(bus: Bus, ends: Mapping[TopicPartition, int]) -> list[Record]:
+    if not ends:
+        return []
+    async with bus.assign(list(ends)) as consumer:
+        for partition, end in ends.items():
+            await consumer.seek(partition, max((await bus.offsets(partition)).start, end - SAMPLE_RECORDS))
+        records = [record async for page in reader.read_to_end(consumer, ends) for record in page]
+    return [record for record in records if record.offset < ends[TopicPartition(record.topic, record.partition)]]
+
+
+class TableCheck:
+    """Compares a function with the declarations that are stored in its tables. Use one object for all partitions."""
+
+    def __init__(self, process: Process, function: AnyFunction, on_page: Callable[[], None] = lambda: None) -> None:
+        """`on_page` is called after each page of rows, because a changed type needs a read of the whole table."""
+        self._process = process
+        self._function = function
+        self._on_page = on_page
+        self._declarations = declarations.describe(function)
+        self.encoded = {table: msgspec.json.encode(declared) for table, declared in self._declarations.items()}
+        """The row `rows.DECLARATION_KEY` for each table."""
+        self._accepted_inputs: set[tuple[Input, ...]] = set()
+
+    async def check(self, table_reader: TableReader, number: int) -> dict[str, bytes | None]:
+        """Checks one partition of each table. Returns the stored declarations that must be replaced, by table.
+
+        A table without one has the value None. Raises IncompatibleChangeError, and the errors of `table_reader`.
+        """
+        outdated = {}
+        for table, encoded in self.encoded.items():
+            row = await table_reader.get_row(table, number, rows.DECLARATION_KEY)
+            if row == encoded:
+                continue
+            stored = None if row is None else declarations.decode(self._function.name, table, row)
+            if problem := await self._find_problem(table_reader, table, number, stored):
+                raise IncompatibleChangeError(f"{self._function.name}: {problem}")
+            outdated[table] = row
+        return outdated
+
+    async def _find_problem(
+        self, table_reader: TableReader, table: str, number: int, stored: Declaration | None
+    ) -> str:
+        declared = self._declarations[table]
+        if stored is not None:
+            # Closed windows leave a row, which a plain table would show.
+            kind = PLAIN_TABLE if declared.kind == PLAIN_TABLE else stored.kind
+            if not await has_rows(table_reader, table, number, kind):
+                return ""
+            if stored.kind != declared.kind:
+                advice = "undo the change, or give it another name"
+                return f"{table!r} is now {declared.kind}, but has rows of {stored.kind}; {advice}"
+            if problem := await self._find_input_problem(stored.inputs, declared.inputs):
+                return problem
+            if stored.row_type == declared.row_type:
+                return ""
+            if problem := row_types.find_moved_part(stored.row_type, declared.row_type):
+                return f"table {table!r}: {problem}"
+        return await self._find_unreadable_row(table_reader, table, number)
+
+    async def _find_input_problem(self, previous: tuple[Input, ...], inputs: tuple[Input, ...]) -> str:
+        if previous == inputs or previous in self._accepted_inputs:
+            return ""
+        pairs = [(old, item) for old in previous for item in inputs if _is_same_input(old, item)]
+        if previous and inputs and not pairs and not _has_common_topic(previous, inputs):
+            return (
+                f"its rows come from {_format_topics(previous)}, but it reads {_format_topics(inputs)}, so they may "
+                "belong to another application; give one of the two functions another name=. If it is the same "
+                "function, first run a version that reads both"
+            )
+        for old, item in pairs:
+            if old.is_copied and not item.is_copied:
+                return _explain_new_group(item)
+            if old.key != item.key and not await self._has_same_keys(old, item):
+                return f"the key of {item.type} is now {item.key}, but the state is stored by {old.key}; {_NEW_NAME}"
+        problem = await find_skipped_events(self._process.require_bus(), self._function, previous)
+        if not problem:
+            self._accepted_inputs.add(previous)
+        return problem
+
+    async def _has_same_keys(self, old: Input, item: Input) -> bool:
+        function = self._function
+        if not item.is_copied and repr(None) in (old.key, item.key):
+            return True  # the producer sets the keys, and one version does not name their field
+        topic = function.by_key_topic if old.is_copied else old.topic
+        committed = await self._process.require_bus().committed(function.name)
+        ends = {tp: offset for tp, offset in committed.items() if fnmatch.fnmatchcase(tp.topic, topic)}
+        return await _has_declared_keys(self._process, function, item, ends)
+
+    async def _find_unreadable_row(self, table_reader: TableReader, table: str, number: int) -> str:
+        row_type: Any = declarations.get_row_type(self._function, table)
+        if row_type is Any:
+            return ""
+        spec = next((spec for spec in self._function.windows if spec.name == table), None)
+        start, end = (b"", rows.INDEX_START) if spec is None else windows.get_value_range(spec)
+        codec, now_ms = row_codec.get_codec(row_type), clocks.now_ms(self._process.clock)
+        while page := await table_reader.scan_rows(table, number, start=start, end=end, limit=PAGE_ROWS):
+            for key, data in rows.list_visible(page, now_ms):
+                try:
+                    codec.decode_checked(data)
+                except row_codec.RowTypeError as error:
+                    return f"table {table!r}, row {key[:100].decode(errors='replace')!r}: {error}"
+            last_key, _ = page[-1]
+            start = last_key + b"\0"
+            self._on_page()
+            await asyncio.sleep(0)  # a local replica responds without waiting
+        return ""
+
+
+def _is_same_input(old: Input, item: Input) -> bool:
+    return old.type == item.type and (bool(item.type) or old.topic == item.topic)
+
+
+def _has_common_topic(previous: Collection[Input], inputs: Collection[Input]) -> bool:
+    return any(
+        fnmatch.fnmatchcase(old.topic, item.topic) or fnmatch.fnmatchcase(item.topic, old.topic)
+        for old in previous
+        for item in inputs
+    )
+
+
+def _format_topics(inputs: Collection[Input]) -> str:
+    return ", ".join(sorted({item.topic for item in inputs}))

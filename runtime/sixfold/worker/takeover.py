@@ -1,0 +1,98 @@
+"""Reads and checks what earlier owners have stored for the partitions that a worker gets."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from sixfold import key_by
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Consumer, FencedError, TopicPartition
+from sixfold.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.process import Process
+from sixfold.state import declarations
+from sixfold.state.changes import TableCheck
+from sixfold.worker import progress
+from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
+from sixfold.worker.origins import FLOOR_ROW, find_writers
+
+
+class StoredState(NamedTuple):
+    """The framework's own rows of one partition number."""
+
+    floor_row: bytes | None
+    checkpoint: Checkpoint | None
+    outdated_declarations: Mapping[str, bytes | None]
+    """See `TableCheck.check`."""
+
+
+class Takeover:
+    """Prepares the partitions of one worker. Its methods raise DeclarationError before anything is handled or changed."""
+
+    def __init__(self, function: AnyFunction, process: Process, consumer: Consumer) -> None:
+        self._function = function
+        self._process = process
+        self._consumer = consumer
+        self.table_check = TableCheck(process, function, self._on_page)
+        self.checked_pages = 0
+        """Number of pages of rows that were checked. It shows the watchdog that a long check advances."""
+
+    def _on_page(self) -> None:
+        self.checked_pages += 1
+
+    async def read_states(self, partitions: Iterable[TopicPartition]) -> dict[int, StoredState]:
+        """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
+        function, states = self._function, {}
+        has_floor = bool(function.tables) and self._process.topology.forwards_origin(function.name)
+        for number in sorted({partition.partition for partition in partitions}):
+            with contextlib.suppress(FencedError):
+                outdated = await self.table_check.check(self._consumer, number)
+                floor_row = await self._consumer.get_row(PROGRESS_TABLE, number, FLOOR_ROW) if has_floor else None
+                states[number] = StoredState(floor_row, await read_checkpoint(self._consumer, number), outdated)
+        return states
+
+    async def read_metadata(
+        self, bases: Mapping[TopicPartition, int], states: Mapping[int, StoredState]
+    ) -> dict[TopicPartition, str]:
+        """Returns the metadata of the offsets `bases`, in a form that the function's ordering reads."""
+        function, texts = self._function, {}
+        for partition, base in bases.items():
+            metadata = await self._consumer.metadata(partition)
+            progress.check_parts(function, partition, metadata)
+            state = states.get(partition.partition)
+            texts[partition] = await progress.convert(
+                self._process.require_bus(),
+                function,
+                partition,
+                base=base,
+                metadata=metadata,
+                checkpoint=None if state is None else state.checkpoint,
+                writers=find_writers(function, self._process, partition.topic),
+            )
+        await self._commit_keys(bases, texts)
+        return texts
+
+    def encode_keys(self, topic: str) -> str:
+        """Returns the part `keys:` for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""
+        function = self._function
+        return declarations.encode_keys(function.target, topic) if isinstance(function, key_by.KeyByFunction) else ""
+
+    async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
+        """Stores new keys before the first copy, because a crash can leave copies without an offset."""
+        changed = {
+            partition: offset_metadata.replace_parts(text, (offset_metadata.KEYS_PREFIX,), keys)
+            for partition, text in texts.items()
+            if (keys := self.encode_keys(partition.topic)) and keys not in text.split(";")
+        }
+        if changed:
+            with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
+                await self._consumer.commit(offsets={tp: bases[tp] for tp in changed}, metadata=changed)
+
+
+async def read_checkpoint(consumer: Consumer, number: int) -> Checkpoint | None:
+    """Returns what time order has stored for a partition number of the consumer's group. Raises FencedError."""
+    row = await consumer.get_row(PROGRESS_TABLE, number, CHECKPOINT_ROW)
+    return None if row is None else msgspec.msgpack.decode(row, type=Checkpoint)

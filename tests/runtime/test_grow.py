@@ -1,0 +1,120 @@
+"""A function keeps its state after partitions were added, on both buses."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from tests.runtime.test_pause import BOTH_BUSES, SETTINGS
+from tests.support import buses, naming
+from tests.support.waiting import CLOCK, eventually, wait_for_next_ms
+
+from sixfold import Context, Event, errors, function, grow
+from sixfold.bus.base import Bus, TopicSpec
+from sixfold.bus.partitioner import select_partition
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold.publisher import create_record
+from sixfold.topology import Topology
+from sixfold.worker import runner
+from sixfold_events.type_registry import TypeRegistry
+
+pytestmark = pytest.mark.integrity
+
+SHOPS = "abcdefgh"
+
+
+class Shop:
+    """A function that lists the numbers of each shop's sales. Its events have no ids, so a repeat would show."""
+
+    def __init__(self, bus: Bus, names: naming.Names, directory: Path) -> None:
+        class Sale(Event, topic=names("sales"), key="shop", format="json"):
+            shop: str
+            number: int
+
+        self.bus, self.directory, self.sale, self.name, self.topic = bus, directory, Sale, names("list"), names("sales")
+        self.numbers: dict[str, list[int]] = {}
+        self.failing_number: int | None = None
+
+    def declare(self, **options: Any) -> AnyFunction:
+        async def append(sale: Any, ctx: Context) -> None:
+            if (sale.shop, sale.number) == (SHOPS[-1], self.failing_number):
+                raise errors.TemporaryError("not yet")
+            table = ctx.table("numbers", list[int])
+            self.numbers[sale.shop] = [*await table.get(sale.shop, []), sale.number]
+            table.put(sale.shop, self.numbers[sale.shop])
+
+        return function(on=self.sale, name=self.name, tables={"numbers": list[int]}, **options)(append)
+
+    def create_process(self, declared: AnyFunction) -> Process:
+        registry, topology = TypeRegistry([self.sale]), Topology([declared])
+        return Process(name="test", data_dir=self.directory, registry=registry, bus=self.bus, topology=topology)
+
+    @contextlib.asynccontextmanager
+    async def run(self, declared: AnyFunction) -> AsyncIterator[list[runner.FunctionRunner]]:
+        process = self.create_process(declared)
+        await runner.create_topics(self.bus, [declared])
+        functions = process.topology.functions.values()
+        runners = [runner.FunctionRunner(member, process, settings=SETTINGS) for member in functions]
+        tasks = [asyncio.create_task(function_runner.run(process.stopping)) for function_runner in runners]
+        try:
+            yield runners
+        finally:
+            process.stopping.set()
+            await asyncio.gather(*tasks)
+            await process.resources.close()
+
+    async def read_error(self, declared: AnyFunction) -> str:
+        async with self.run(declared) as runners:
+            await eventually(lambda: all(function_runner.bug for function_runner in runners), "it stops")
+        return str(runners[0].bug)
+
+    async def publish(self, number: int, partitions: int) -> None:
+        """Publishes a sale of each shop, as a producer that knows `partitions` partitions."""
+        for shop in SHOPS:
+            record = create_record(self.sale(shop=shop, number=number), source="/test", clock=CLOCK)
+            partition = select_partition(shop.encode(), partitions)
+            await self.bus.publish([msgspec.structs.replace(record, headers=(), partition=partition)])
+        await wait_for_next_ms()
+
+
+@BOTH_BUSES
+async def test_state_is_kept_after_partitions_were_added(
+    bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
+) -> None:
+    async with buses.open_bus(bus_location) as bus:
+        shop = Shop(bus, names, tmp_path)
+        before = shop.declare(ordering="key", concurrency=4)
+        after = shop.declare(key_by={shop.sale: "shop"}, delay_s=0.1)
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
+        shop.failing_number = 0  # later events finish, and only the metadata of an offset says so
+        for number in (0, 1):
+            await shop.publish(number, 2)
+        async with shop.run(before):
+            await eventually(lambda: shop.numbers == dict.fromkeys(SHOPS[:-1], [0, 1]), "the other shops finish")  # noqa: RUF024
+            with pytest.raises(errors.UsageError, match="more than the 2 partitions of its state, found none"):
+                await grow.keep_state(shop.create_process(before), before)
+        shop.failing_number = None
+
+        await bus.alter_topic(TopicSpec(name=shop.topic, partitions=3))
+        for number, partitions in ((2, 3), (3, 2), (4, 3)):
+            await shop.publish(number, partitions)
+        for declared in (before, after):
+            assert f"grow {shop.name} --keep-state" in await shop.read_error(declared)
+        for declared in (before, after):
+            growth = await grow.keep_state(shop.create_process(declared), declared)
+            assert (growth.partitions, growth.key_by) == (2, {"Sale": "shop"})
+        async with shop.run(after):
+            await eventually(lambda: all(4 in shop.numbers.get(name, ()) for name in SHOPS), "the backlog is handled")
+            await grow.keep_state(shop.create_process(after), after)  # changes nothing now
+        await shop.publish(5, 3)
+        async with shop.run(after):
+            await eventually(lambda: all(5 in shop.numbers[name] for name in SHOPS), "the last sales are handled")
+        assert shop.numbers == {name: list(range(6)) for name in SHOPS}
+        with pytest.raises(errors.UsageError, match="a rewind cannot build its tables again"):
+            await grow.check_rebuild(bus, after)
