@@ -14,13 +14,13 @@ from structlog.testing import capture_logs
 from tests.integration.conftest import working
 from tests.support import buses, naming, quotas, waiting
 from tests.support.forwarder import Link, forward
+from tests.support.jumping_clock import JumpingClock
 from tests.support.records import create_topic, read_values
 
 from sixfold import Context, Event, Publisher, function
 from sixfold.bus.base import Bus, FencedError, NewRecord, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.clock import SystemClock
 from sixfold.functions import AnyFunction, Delivery
 
 pytestmark = [pytest.mark.kafka, pytest.mark.integrity]
@@ -89,15 +89,6 @@ async def test_a_worker_that_was_cut_off_publishes_no_old_result(
         assert await read_values(bus, paid) == [*expected, b"last"]
 
 
-class _JumpingClock(SystemClock):
-    """Real time, to which a test can add."""
-
-    added_s = 0.0
-
-    def monotonic(self) -> float:
-        return waiting.CLOCK.monotonic() + self.added_s
-
-
 @contextlib.asynccontextmanager
 async def _block_producer(bus: KafkaBus, stage: str) -> AsyncIterator[asyncio.Event]:
     """Keeps the producer of `bus` from sending during the block. The event is set when it has tried."""
@@ -128,7 +119,7 @@ async def test_outputs_are_dropped_when_the_session_ends_and_other_records_are_s
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, stage: str
 ) -> None:
     topic, output = await create_topic(kafka, names("t")), await create_topic(kafka, names("out"), 2)
-    clock, settings = _JumpingClock(), KafkaSettings(heartbeat_s=3600)
+    clock, settings = JumpingClock(), KafkaSettings(heartbeat_s=3600)
     bus = KafkaBus(cluster.url.removeprefix("kafka://"), data_dir=cluster.data_dir, clock=clock, settings=settings)
     async with bus, waiting.member(bus, names("g"), [topic], 1) as consumer:
         await bus.publish([NewRecord(output, b"first", partition=0)])

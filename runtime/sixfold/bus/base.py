@@ -41,7 +41,7 @@ Commit. `Consumer.commit` appends records, stores state and commits offsets.
 
 Limits. `record_bytes_max` is 1 MiB minus overhead by default, as on Kafka. Key, value and headers count. A row of state
 may have `ROW_BYTES_MAX`. A larger row raises `RecordTooLargeError`, and nothing of the commit is stored. A
-timestamp that is more than one hour ahead raises `BusRejectedError`.
+timestamp that is more than one hour ahead raises `BusRejectedError`; before Kafka 4, brokers accept it by default.
 
 Invalid calls. What Kafka would reject raises `UsageError` on every back end before anything is stored (`validation.py`
 has the rules): invalid names, partitions that do not exist, negative offsets, a record without a key for a compacted
@@ -304,6 +304,10 @@ class FatalBusError(BusError):
     """A consumer must not continue until a person has acted. A function stops for good."""
 
 
+class UnsupportedBrokerError(FatalBusError, BusRejectedError):
+    """The brokers lack a request, or the version of it that Sixfold needs."""
+
+
 class GroupConflictError(FatalBusError):
     """Another program uses the consumer group, or another process uses this member's name."""
 
@@ -532,7 +536,7 @@ class Bus(Protocol):
         """Changes a topic's cleanup, retention and record limit to those of `spec`, and adds partitions.
 
         Adding partitions moves keys: existing records stay where they are, new records of the same key may go to
-        another partition. Processes that publish by key may use the old number of partitions until they reopen the bus.
+        another partition. On Kafka, other processes may publish by key with the old number for five more seconds.
         Records that name a new partition reach it at once. Groups discover new partitions automatically, on Kafka
         within seconds. New partitions get the replicas and zones of `spec`; existing ones are not moved. Raises
         UnknownTopicError, and TopicConflictError if the topic has more partitions than `spec`; nothing is changed then.

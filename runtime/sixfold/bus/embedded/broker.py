@@ -443,6 +443,10 @@ class Broker:
         spec = self._catalog.get_spec(partition)
         if spec is None:
             raise UnknownTopicError("the topic was deleted; create it again")
+        if batch.partition_count not in (0, spec.partitions):  # the client then reads the topics and writes again
+            raise UnknownTopicError(
+                f"expected {batch.partition_count} partitions of topic {spec.name!r}, found {spec.partitions}; try again"
+            )
         if batch.record_bytes > spec.record_bytes_max:
             raise validation.record_too_large_error(spec, batch.record_bytes)
 

@@ -27,7 +27,7 @@ T = TypeVar("T")
 class TopicCache:
     """The client's copy of the broker's topics with their partition ids.
 
-    It is updated when a topic is unknown, or was deleted and created again.
+    It is updated when a topic is unknown, and when the broker rejects a write that used an outdated entry.
     """
 
     def __init__(self, connection: BrokerConnection, settings: Settings, clock: clocks.Clock) -> None:
@@ -147,20 +147,19 @@ class TopicCache:
         If `keep_after_timeout` is true, a timeout raises InDoubtError: the write may still succeed, and the caller can
         use the error to wait for it again. Unless `durable` is true, the write is not synced to disk.
         """
-        for name in {record.topic for record in records}:
-            await self.get_topic(name)
-        try:
-            return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
-        except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
-            # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or a
-            # higher limit.
-            cached_topics = dict(self._topics)
-            await self.refresh()
-            if all(cached_topics.get(record.topic) == self._topics.get(record.topic) for record in records):
-                raise
-            for name in {record.topic for record in records}:
+        names = {record.topic for record in records}
+        while True:
+            for name in names:
                 await self.get_topic(name)
-            return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
+            used_topics = {name: self._topics.get(name) for name in names}
+            try:
+                return await self._write(records, consumer, group, state, offsets, sources, keep_after_timeout, durable)
+            except (UnknownTopicError, RecordTooLargeError, errors.UsageError):
+                # Nothing was stored. Since it was read, a topic may have been created again, or got more partitions or
+                # a higher limit.
+                await self.refresh()
+                if all(self._topics.get(name) == topic for name, topic in used_topics.items()):
+                    raise
 
     async def _write(
         self,

@@ -129,6 +129,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     record_bytes: int
     """Size of the largest record."""
     payload: bytes
+    partition_count: int = 0
+    """The number of partitions from which the client chose this one; 0 if the records name their partition."""
 
 
 class Topic(msgspec.Struct, frozen=True, array_like=True):

@@ -122,6 +122,8 @@ class BatchBuilder:
         RecordTooLargeError, BusRejectedError or UnknownTopicError for a record that cannot be stored.
         """
         self._count = len(records)
+        self._topics = topics
+        self._selects_partitions = any(record.partition is None for record in records)
         self._batches: list[_OpenBatch] = []
         open_batches: dict[int, _OpenBatch] = {}
         for index, record in enumerate(records):
@@ -163,6 +165,7 @@ class BatchBuilder:
                 batch.newest,
                 batch.largest,
                 encode_payload(batch.encoded),
+                len(self._topics[batch.topic].partitions) if self._selects_partitions else 0,
             )
             for batch in self._batches
         ]

@@ -19,7 +19,14 @@ from aiokafka.protocol.metadata import MetadataRequest
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.base import BusRejectedError, BusUnavailableError, TopicConflictError, TopicPartition, TopicSpec
+from sixfold.bus.base import (
+    BusRejectedError,
+    BusUnavailableError,
+    TopicConflictError,
+    TopicPartition,
+    TopicSpec,
+    UnsupportedBrokerError,
+)
 from sixfold.bus.kafka import aiokafka_internals, auth, connection, pacing, topic_config, topic_versions
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
@@ -30,6 +37,7 @@ _T = TypeVar("_T")
 METADATA_PROPAGATION_S = 0.5
 """How long to retry if a broker does not know a topic: brokers learn of a new topic one after another."""
 _SETTING_POLL_S = 0.02
+_RECREATE_POLL_S = 0.1
 TOPIC_CHANGE_TIMEOUT_S = 15.0
 """How long a new topic may take to get leaders, and a deleted one to disappear."""
 POLL_INTERVAL_S = 0.02
@@ -181,7 +189,7 @@ class TopicAdmin:
             return topic_versions.parse_topic_versions(
                 await self.call("describing topics", lambda client: aiokafka_internals.send_request(client, request))
             )
-        except NotImplementedError:  # raised by aiokafka if the broker is too old for the request
+        except UnsupportedBrokerError:  # it has no topic ids
             descriptions = await self.describe(list(names))
             return {
                 name: topic_versions.TopicVersion(topic_versions.NO_ID, len(entry["partitions"]))
@@ -251,22 +259,20 @@ class TopicAdmin:
         """Returns the cached partition count and limits of a topic; None if the topic is not in the cache."""
         return self._cache.get(name)
 
-    async def confirm(self, names: Iterable[str]) -> None:
+    async def confirm(self, names: Iterable[str], age_s_max: float | None = None) -> None:
         """Removes each topic in `names` from the cache if it was deleted or its number of partitions has changed.
 
-        Checks only the entries that are older than the setting `topic_age_s_max`.
+        Checks only the entries that are older than `age_s_max`; by default, than the setting `topic_age_s_max`.
         """
+        age_s_max = self._settings.topic_age_s_max if age_s_max is None else age_s_max
         now_s = self._clock.monotonic()
         cached_topics = {name: self._cache[name] for name in names if name in self._cache}
-        stale_names = [
-            name
-            for name, topic in cached_topics.items()
-            if now_s - topic.confirmed_at_s >= self._settings.topic_age_s_max
-        ]
+        stale_names = [name for name, topic in cached_topics.items() if now_s - topic.confirmed_at_s >= age_s_max]
         descriptions = await self.describe(stale_names) if stale_names else {}
         for name in stale_names:
             if name in descriptions and len(descriptions[name]["partitions"]) == cached_topics[name].partitions:
-                self._cache[name] = cached_topics[name]._replace(confirmed_at_s=now_s)
+                if self._cache.get(name) is cached_topics[name]:  # otherwise it has changed meanwhile
+                    self._cache[name] = cached_topics[name]._replace(confirmed_at_s=now_s)
             else:
                 self.forget(name)
 
@@ -291,6 +297,16 @@ class TopicAdmin:
             return
         racks = await self.fetch_racks() if any(spec.replica_zones for spec in missing) else {}
         new_topics = [self._new_topic(spec, topic_config.assign_replicas(spec, racks)) for spec in missing]
+        deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
+        while (new_topics := await self._request_topics(new_topics)) and self._clock.monotonic() < deadline:
+            await self._clock.sleep(_RECREATE_POLL_S)
+        await self._await_leaders(missing)
+
+    async def _request_topics(self, new_topics: Sequence[Any]) -> list[Any]:
+        """Creates topics. Returns those that the cluster reports as existing, but does not describe.
+
+        With ZooKeeper, a deleted topic disappears from the metadata before its name is free.
+        """
         response = await self.call("creating topics", lambda client: client.create_topics(new_topics))
         for name, code, *message in response.topic_errors:
             error = kafka.for_code(code)
@@ -302,7 +318,9 @@ class TopicAdmin:
             if error not in (kafka.NoError, kafka.TopicAlreadyExistsError):
                 detail = message[0] if message and message[0] else error.__name__
                 raise errors.UsageError(f"topic {name!r} cannot be created: {detail}")
-        await self._await_leaders(missing)
+        taken = {name for name, code, *_ in response.topic_errors if code}
+        described = await self.describe(sorted(taken), skip_denied=True) if taken else {}
+        return [topic for topic in new_topics if topic.name in taken and topic.name not in described]
 
     def _new_topic(self, spec: TopicSpec, assignments: dict[int, list[int]]) -> Any:
         entries = topic_config.to_configs(spec, self._settings)
@@ -435,6 +453,8 @@ async def fetch_committed_offsets(client: Any, group: str, node: int) -> dict[To
     response = await aiokafka_internals.send_request(client, OffsetFetchRequest(group, None), node)
     rows = [(topic, *entry) for topic, entries in response.topics for entry in entries]
     for code in filter(None, [response.error_code, *(entry[-1] for entry in rows)]):
+        if code == aiokafka_internals.GROUP_ID_NOT_FOUND:  # some brokers report this for a new group
+            return {}
         raise kafka.for_code(code)(group)
     return {
         TopicPartition(topic, partition): CommittedOffset(offset, metadata or "")

@@ -26,6 +26,7 @@ from aiokafka.consumer.fetcher import READ_UNCOMMITTED, FetchError, FetchResult,
 from aiokafka.producer.message_accumulator import BatchBuilder, MessageBatch
 from aiokafka.producer.transaction_manager import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, PidAndEpoch
 from aiokafka.protocol.api import Request, Response
+from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
@@ -35,6 +36,8 @@ from aiokafka.structs import BrokerMetadata, OffsetAndMetadata
 from sixfold.bus.base import Header
 
 _log = logging.getLogger("aiokafka.client")
+
+GROUP_ID_NOT_FOUND = 69
 
 # Network clients and their connections.
 
@@ -188,6 +191,7 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
 
     aiokafka lets each Metadata request create the topics that it names, which brokers do by default, with their own
     settings. It also expects OSError from a write to a broken connection, but uvloop raises RuntimeError (issue 1038).
+    A request that the broker lacks, or has only in other versions, raises IncompatibleBrokerVersion.
     """
     send = connection.send
 
@@ -196,13 +200,31 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
             request._allow_auto_topic_creation = False
         try:
             return send(request, **options)
-        except (kafka.KafkaError, NotImplementedError):  # kinds of RuntimeError that say nothing about the connection
+        except (kafka.IncompatibleBrokerVersion, NotImplementedError) as error:
+            raise _missing_request_error(connection, request) from error
+        except kafka.KafkaError:  # also a kind of RuntimeError
             raise
         except RuntimeError as error:
             connection.close(reason=conn.CloseReason.CONNECTION_BROKEN)
             raise kafka.KafkaConnectionError(f"the connection broke: {error}") from error
 
     connection.send = send_guarded
+
+
+def _missing_request_error(connection: AIOKafkaConnection, request: Request) -> BaseException:
+    name = type(request).__name__.strip("_").removesuffix("Request")
+    versions = get_api_versions(connection).get(request.API_KEY)
+    found = "none" if versions is None else "only versions {} to {}".format(*versions)
+    error: BaseException = kafka.IncompatibleBrokerVersion(
+        f"expected the request {name} (API key {request.API_KEY}), found {found}"
+    )
+    return error
+
+
+def get_api_versions(connection: AIOKafkaConnection) -> Mapping[int, tuple[int, int]]:
+    """Returns the lowest and the highest version of each request that the broker has, by API key."""
+    versions: Mapping[int, tuple[int, int]] = connection._versions
+    return versions
 
 
 def get_socket(connection: AIOKafkaConnection) -> socket.socket | None:
@@ -511,6 +533,11 @@ def _iter_unacknowledged_batches(producer: AIOKafkaProducer) -> Iterator[Message
 # Consumer groups. A consumer does not expose its group coordinator.
 
 
+def has_group(consumer: AIOKafkaConsumer) -> bool:
+    """Whether the consumer was created with a group id."""
+    return consumer._group_id is not None
+
+
 def request_rejoin(consumer: AIOKafkaConsumer) -> None:
     """Makes the consumer join its group again, which starts a rebalance."""
     consumer._coordinator.request_rejoin()
@@ -616,6 +643,29 @@ async def fetch_committed_offsets(
     offsets: Mapping[TopicPartition, OffsetAndMetadata]
     offsets = await consumer._coordinator.fetch_committed_offsets(partitions)
     return offsets
+
+
+def check_offset_responses(consumer: AIOKafkaConsumer) -> None:
+    """Makes a started consumer with a group read the error code of a whole OffsetFetch response.
+
+    aiokafka reads only those of partitions, so it would take a coordinator that is loading or has moved for a group
+    without offsets. GROUP_ID_NOT_FOUND does mean that; some brokers report it for a new group.
+    """
+    coordinator = consumer._coordinator
+    send = coordinator._send_req
+
+    async def send_and_check(request: Request) -> Response:
+        response = await send(request)
+        if not isinstance(request, OffsetFetchRequest):
+            return response
+        codes = {response.error_code, *(entry[-1] for _, entries in response.topics for entry in entries)}
+        if GROUP_ID_NOT_FOUND in codes:
+            response.topics = []
+        elif response.error_code:
+            response.topics = [("", [(-1, -1, "", response.error_code)])]  # partition, offset, metadata, error code
+        return response
+
+    coordinator._send_req = send_and_check
 
 
 def abort_consumer(consumer: AIOKafkaConsumer) -> None:

@@ -18,6 +18,7 @@ from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLa
 from sixfold.bus.kafka import (
     admin,
     aiokafka_internals,
+    api_versions,
     connection,
     leader_epochs,
     offsets,
@@ -448,6 +449,7 @@ class KafkaChannel:
         self._outbox = Outbox(bootstrap, admin, clock, settings)
 
     async def __aenter__(self) -> Self:
+        self._admin.connector.check_apis(api_versions.CHANNEL)
         await self._admin.check(self._partition)
         await self._inbox.seek_to_start()
         return self

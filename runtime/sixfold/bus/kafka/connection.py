@@ -27,6 +27,7 @@ from sixfold.bus.base import (
     BusUnavailableError,
     FencedError,
     UnknownTopicError,
+    UnsupportedBrokerError,
 )
 from sixfold.bus.kafka import aiokafka_internals, error_codes, pacing
 from sixfold.bus.kafka.settings import KafkaSettings
@@ -142,7 +143,6 @@ _NO_RESPONSE_ERRORS = (
 _UNSUPPORTED_ERRORS = (
     kafka.AuthenticationFailedError,
     kafka.AuthenticationMethodNotSupported,
-    kafka.IncompatibleBrokerVersion,
     kafka.UnrecognizedBrokerVersion,
 )
 
@@ -190,6 +190,11 @@ def to_bus_error(bootstrap: str, operation: str, error: BaseException) -> BusErr
         return fenced_error("the partition", type(error).__name__)
     if isinstance(error, _NO_RESPONSE_ERRORS) or getattr(error, "retriable", False):
         return unavailable_error(bootstrap, operation, repr(error))
+    if isinstance(error, kafka.IncompatibleBrokerVersion):
+        reason = ", ".join(map(str, error.args))
+        return UnsupportedBrokerError(
+            f"Kafka at {bootstrap} lacks a request for {operation}: {reason}. {error_codes.SUPPORTED_BROKERS}"
+        )
     if isinstance(error, _UNSUPPORTED_ERRORS):
         return BusRejectedError(
             f"Kafka at {bootstrap} rejected the request while {operation}: {error}. Retries do not help"

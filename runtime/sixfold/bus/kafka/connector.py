@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import structlog
@@ -18,7 +19,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError, ClusterChangedError
-from sixfold.bus.kafka import aiokafka_internals, auth, connection
+from sixfold.bus.kafka import aiokafka_internals, api_versions, auth, connection
 from sixfold.bus.kafka.settings import KafkaSettings
 
 RECONNECT_BACKOFF_S = 0.25
@@ -54,6 +55,8 @@ class Connector:
         self._clock = clock
         self._settings = settings
         self._credentials = auth.Credentials(settings)
+        self._api_versions: Mapping[int, tuple[int, int]] | None = None
+        """Those of the broker that was connected last."""
         self._cluster_change = ""
         self._failing_since_s: float | None = None
         self._failure = ""
@@ -71,11 +74,18 @@ class Connector:
         """Starts an aiokafka client within `timeout_s`. It needs no addresses or credentials of its own.
 
         `servers` is the result of `find_reachable_brokers`, if the caller has one. Raises TimeoutError,
-        ClusterChangedError and the errors of `client.start`. The caller must stop the client even after an error.
+        ClusterChangedError, UnsupportedBrokerError and the errors of `client.start`. The caller must stop the client even
+        after an error.
         """
+        self.check_apis(api_versions.list_required(client))
         servers = servers or await self._find_servers()
         aiokafka_internals.route_connections(aiokafka_internals.get_network_client(client), self, servers)
         await connection.start(client, timeout_s)
+
+    def check_apis(self, required: Iterable[api_versions.Api]) -> None:
+        """Raises UnsupportedBrokerError if the brokers are known to lack one of these requests."""
+        if self._api_versions is not None:
+            api_versions.check(self.bootstrap, required, self._api_versions)
 
     async def _find_servers(self) -> str:
         return await connection.find_reachable_brokers(self.bootstrap, self._settings.connect_timeout_s)
@@ -141,6 +151,7 @@ class Connector:
         except CONNECTION_ERRORS as error:
             self._on_failure(address, error)
             raise
+        self._api_versions = aiokafka_internals.get_api_versions(kafka_connection)
         self._rejection = ""
         self._logged.clear()
         return _Opened(kafka_connection, metadata)

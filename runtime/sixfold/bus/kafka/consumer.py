@@ -150,6 +150,8 @@ class KafkaConsumer:
                     self._client, self._epochs.get_epoch, self._epochs.check_response
                 )
                 self._context.fetch_tuner.add(self._client)
+                if self._group is not None:
+                    aiokafka_internals.check_offset_responses(self._client)
                 if self._names:
                     aiokafka_internals.wrap_heartbeats(self._client, self._send_heartbeat)
                     if self._member is not None:

@@ -20,6 +20,7 @@ from sixfold.bus.base import (
     GroupConflictError,
     RecordTooLargeError,
     UnknownTopicError,
+    UnsupportedBrokerError,
 )
 from sixfold.bus.kafka import aiokafka_internals
 
@@ -62,6 +63,7 @@ _LOGIN = "Check the variables SIXFOLD_KAFKA_… against the broker's listener"
 _REPLICAS = "Fewer replicas are in sync than min.insync.replicas; start the missing brokers"
 _SIZE = "The broker rejected a record as too large; make it smaller, or raise its topic's max.message.bytes"
 _NEW_PRODUCER = "The broker has forgotten this producer, or lacks its last records; a retry uses a new producer"
+SUPPORTED_BROKERS = "Use Apache Kafka 2.8 or later; if the brokers are newer than this Sixfold, upgrade Sixfold"
 FOREIGN_GROUP = "Give the function another name, with `@function(name=…)`"
 _FOREIGN_GROUP = f"Another program uses a group of this name. {FOREIGN_GROUP}"
 _DUPLICATE_MEMBER = (
@@ -114,7 +116,7 @@ CODES: dict[int, ErrorCode] = {
     32: _reject("INVALID_TIMESTAMP", "A record's timestamp is too far from the broker's time; check the clocks"),
     33: _reject("UNSUPPORTED_SASL_MECHANISM", _LOGIN),
     34: _reject("ILLEGAL_SASL_STATE", _LOGIN),
-    35: _reject("UNSUPPORTED_VERSION", "The broker is too old or too new for this request"),
+    35: ErrorCode("UNSUPPORTED_VERSION", UnsupportedBrokerError, SUPPORTED_BROKERS),
     36: _reject("TOPIC_ALREADY_EXISTS"),
     37: _reject("INVALID_PARTITIONS", "Check the settings of the topic"),
     38: _reject("INVALID_REPLICATION_FACTOR", "Choose no more replicas than there are running brokers"),

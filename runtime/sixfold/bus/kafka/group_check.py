@@ -117,7 +117,9 @@ async def _fetch_members(client: Any, group: str) -> list[_Member]:
     node = await client.find_coordinator(group)
     response = await aiokafka_internals.send_request(client, DescribeGroupsRequest([group]), node)
     code, _, state, protocol_type, protocol, members, *_ = response.groups[0]
-    if code:
+    if code == aiokafka_internals.GROUP_ID_NOT_FOUND:  # as Kafka itself reports a new group from version 6 on
+        state, members = "Dead", []
+    elif code:
         raise kafka.for_code(code)(group)
     if members and (protocol_type != "consumer" or protocol not in ("", PROTOCOL)):
         other = _Member(*members[0])

@@ -46,6 +46,8 @@ async def _fetch_members(client: Any, group: str) -> list[dict[str, Any]]:
     coordinator = await client.find_coordinator(group)
     response = await aiokafka_internals.send_request(client, DescribeGroupsRequest([group]), coordinator)
     [description] = response.to_object()["groups"]
+    if description["error_code"] == aiokafka_internals.GROUP_ID_NOT_FOUND:
+        return []
     if description["error_code"]:
         raise kafka.for_code(description["error_code"])(group)
     return list(description["members"])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from aiokafka import AIOKafkaProducer
 from aiokafka import errors as kafka
@@ -31,6 +32,9 @@ from sixfold.single_flight import SingleFlightLock
 
 STOP_TIMEOUT_S = 5.0
 """How long a closing producer may take to flush."""
+CONFIRM_WAIT_S = 1.0
+"""How long publishes wait for the check of a topic's partition count. The broker that was asked may have failed, while
+the partition's leader works."""
 
 
 def _is_unreported(record: logging.LogRecord) -> bool:
@@ -84,6 +88,13 @@ async def close_sender(sender: Sender) -> None:
         await connection.stop(aiokafka_internals.abort_producer(sender.producer), sender.producer, STOP_TIMEOUT_S)
 
 
+class _Confirmation(NamedTuple):
+    """A running check of a topic's partition count."""
+
+    task: asyncio.Task[None]
+    deadline_s: float
+
+
 class KafkaProducer:
     """Publishes records to Kafka: checks them, selects their partitions, and waits until they are stored."""
 
@@ -95,11 +106,14 @@ class KafkaProducer:
         self._sender: Sender | None = None
         self._start_lock = SingleFlightLock()
         self._round_robin: dict[str, int] = {}
+        self._confirmations: dict[str, _Confirmation] = {}
         self._closed = False
 
     async def close(self) -> None:
         """Gives running publishes a few seconds, and closes the producer."""
         self._closed = True
+        for confirmation in list(self._confirmations.values()):
+            await connection.cancel_and_wait(confirmation.task, STOP_TIMEOUT_S)
         sender, self._sender = self._sender, None
         if sender is not None:
             try:
@@ -112,6 +126,8 @@ class KafkaProducer:
         names = {record.topic for record in records}
         if len(names) > 1:
             await self._admin.confirm(names)
+        elif names:
+            await self._wait_for_partition_count(*names)
         assigned = []
         for record in records:
             topic = self._admin.get_cached(record.topic) or await self._admin.find(record.topic)
@@ -129,6 +145,24 @@ class KafkaProducer:
                 raise validation.missing_key_error(record.topic)
             assigned.append((record, self._select_partition(record, topic.partitions)))
         return assigned
+
+    async def _wait_for_partition_count(self, name: str) -> None:
+        """Checks the cached partition count of a topic if it is old. No error tells a producer of new partitions."""
+        topic, now_s = self._admin.get_cached(name), self._clock.monotonic()
+        if topic is None or now_s - topic.confirmed_at_s < self._settings.partitions_age_s_max:
+            return
+        if name not in self._confirmations:
+            self._confirmations[name] = _Confirmation(asyncio.create_task(self._confirm(name)), now_s + CONFIRM_WAIT_S)
+        task, deadline_s = self._confirmations[name]
+        if now_s < deadline_s:
+            await asyncio.wait({task}, timeout=deadline_s - now_s)
+
+    async def _confirm(self, name: str) -> None:
+        try:
+            with contextlib.suppress(errors.SixfoldError):  # a publish reports what also affects it
+                await self._admin.confirm([name], self._settings.partitions_age_s_max)
+        finally:
+            del self._confirmations[name]
 
     def to_appends(self, assigned: Sequence[tuple[NewRecord, int]], check_owned: OwnershipCheck | None) -> list[Append]:
         """Groups the result of `assign_partitions` by partition."""

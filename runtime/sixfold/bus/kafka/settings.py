@@ -290,6 +290,9 @@ class KafkaSettings:
     topic_age_s_max: float = 1.0
     """Before a publish to several topics, metadata older than this is refreshed, so that nothing is stored if one of
     the topics was deleted. This costs at most one request per second, and delays the publish by its duration."""
+    partitions_age_s_max: float = 5.0
+    """As `topic_age_s_max`, for a publish to one topic. For this long, keys may be placed by the old number of
+    partitions after some were added. Kafka's own client takes five minutes (`metadata.max.age.ms`)."""
     retry_backoff_ms: int = 50
     """Wait between retries. aiokafka's 100 ms would delay the first publish after a change of leader noticeably."""
     batch_bytes: int = 256 * 1024

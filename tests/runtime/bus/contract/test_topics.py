@@ -7,12 +7,14 @@ import contextlib
 from collections import Counter
 from collections.abc import Awaitable
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 from tests.support import buses, naming, waiting
+from tests.support.jumping_clock import JumpingClock
 from tests.support.records import create_topic, publish_numbers, read_records, read_values, values
-from tests.support.timeouts import TIMEOUT_FACTOR
+from tests.support.timeouts import HANG_TIMEOUT_S, TIMEOUT_FACTOR
 
 from sixfold import clock as clocks
 from sixfold import errors
@@ -175,6 +177,21 @@ async def test_new_partitions_are_found_by_every_bus(
         assert sorted(values(await read_records(bus, topic, 2, 3))) == [0, 1]
         keyed = await other.publish([NewRecord(topic, b"", key=b"%d" % number) for number in range(60)])
         assert {position.partition for position in keyed} == {0, 1, 2}
+
+
+async def test_a_publisher_uses_the_partitions_that_another_process_has_added(
+    bus_location: buses.BusLocation, bus: Bus, names: naming.Names
+) -> None:
+    topic, clock = await create_topic(bus, names("grow")), JumpingClock()
+    records = [NewRecord(topic, b"", key=b"%d" % number) for number in range(20)]
+    async with buses.open_bus(bus_location, clock) as publisher:
+        await publisher.publish(records)
+        await bus.alter_topic(msgspec.structs.replace((await bus.topics([topic]))[topic], partitions=3))
+        clock.added_s = 5.0 if bus_location.is_kafka else 0.0
+        with mock.patch("sixfold.bus.kafka.producer.CONFIRM_WAIT_S", HANG_TIMEOUT_S):
+            results = await asyncio.gather(*(publisher.publish([record]) for record in records))
+    expected = [partitioner.select_partition(record.key or b"", 3) for record in records]
+    assert [position.partition for (position,) in results] == expected
 
 
 async def test_an_invalid_change_of_a_topic_changes_nothing(bus: Bus, names: naming.Names) -> None:

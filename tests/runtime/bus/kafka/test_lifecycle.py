@@ -98,7 +98,7 @@ async def test_a_takeover_that_is_fenced_requests_a_rebalance(tmp_path: Path) ->
 
 async def open_guarded_connection(send: Callable[..., Any]) -> Any:
     """A connection of a started client, whose own method `send` returns the result of the argument."""
-    kafka_connection = SimpleNamespace(close=mock.Mock(), _writer=None, _request_timeout=NEVER_S)
+    kafka_connection = SimpleNamespace(close=mock.Mock(), _writer=None, _request_timeout=NEVER_S, _versions={})
     kafka_connection.send = lambda request: asyncio.sleep(0, send(request))
     connection.prepare_connection(kafka_connection)
     return kafka_connection
@@ -115,7 +115,7 @@ async def test_a_write_to_a_broken_connection_is_a_kafka_error() -> None:
     kafka_connection = await open_guarded_connection(
         mock.Mock(side_effect=[NotImplementedError(), RuntimeError("the handler is closed")])
     )
-    for expected in (NotImplementedError, kafka.KafkaConnectionError):
+    for expected in (kafka.IncompatibleBrokerVersion, kafka.KafkaConnectionError):
         with pytest.raises(expected):
             kafka_connection.send(MetadataRequest([]))
     kafka_connection.close.assert_called_once()

@@ -25,7 +25,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.record.memory_records import MemoryRecords
 
 from sixfold.bus import changelog_topics, changes
-from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec
+from sixfold.bus.base import BusError, BusUnavailableError, TopicPartition, TopicSpec, UnsupportedBrokerError
 from sixfold.bus.embedded import record_batch
 from sixfold.bus.kafka import admin, aiokafka_internals, connection, offsets, pacing, topic_config, topic_versions
 from sixfold.bus.kafka.bus import KafkaBus
@@ -106,8 +106,10 @@ class KafkaExporter:
             response = await self._context.admin.call(
                 "listing topics", lambda client: aiokafka_internals.send_request(client, request)
             )
-        except NotImplementedError as error:
-            raise BusError("a backup needs the ids of topics, which this Kafka lacks; use 2.8 or later") from error
+        except UnsupportedBrokerError as error:
+            raise UnsupportedBrokerError(
+                "a backup needs the ids of topics, which this Kafka lacks; use 2.8 or later"
+            ) from error
         names = {name: bool(self._without.fullmatch(name)) for _, name, *_ in response.topics if name[:2] != "__"}
         self._left_out = sorted(name for name, is_left_out in names.items() if is_left_out)
         versions = {}
