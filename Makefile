@@ -166,7 +166,7 @@ compare: $(STAMP) ## Measure this checkout against another revision (REV=main; c
 simulate: $(TEST_STAMP) ## Run the volume simulation with seeded faults (SEEDS=500)
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --first $(FIRST) $(if $(MUTATION),--mutation $(MUTATION))
 
-simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker, event_time or workflows SEEDS=500 FIRST=0 BUS=embedded or kafka)
+simulate-worker: $(TEST_STAMP) ## Compare workers with a sequential model (MODEL=worker, changes, event_time or workflows SEEDS=500 FIRST=0 BUS=embedded or kafka)
 	$(BIN)/python -m tests.models --model $(MODEL) --seeds $(SEEDS) --first $(FIRST) --bus $(BUS) $(if $(MUTATION),--mutation $(MUTATION))
 
 simulate-failover: ## Run failovers of a MySQL database with seeded faults (SEEDS=500 FIRST=0 MUTATION=no-fence)

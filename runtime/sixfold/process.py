@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar, overload
 from sixfold import clock as clocks
 from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, Cleanup, TopicPartition, TopicSpec
-from sixfold.bus.reader import TopicView, end_offsets
+from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
@@ -95,6 +95,8 @@ class Process:
 
     None without a supervisor. Handler calls that this interrupts count as attempts: see `state/journal.py`.
     """
+    look_up_schema: SchemaLookup | None = None
+    """Finds the unknown schemas of a view's records. The process's `SchemaResolver` sets it."""
     topology: Topology = field(default_factory=Topology)
     """All functions of the application, also those that run in other processes."""
     topic_settings: Mapping[str, TopicSpec] = field(default_factory=dict)
@@ -154,7 +156,7 @@ class Process:
 
     def create_topic_view(self, topic: str, apply: Callable[[Event], None]) -> TopicView:
         """Creates a reader of `topic` that the caller updates and closes. For state that the process shares, use `view`."""
-        return TopicView(self.require_bus(), self.registry, self.clock, topic, apply)
+        return TopicView(self.require_bus(), self.registry, self.clock, topic, apply, look_up=self.look_up_schema)
 
     async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
@@ -188,7 +190,15 @@ class _Views:
             state = state_type()
             process, on_tombstone = self._process, getattr(state, "delete", None)
             bus = process.require_bus()
-            reader = TopicView(bus, process.registry, process.clock, topic, state.apply, on_tombstone=on_tombstone)
+            reader = TopicView(
+                bus,
+                process.registry,
+                process.clock,
+                topic,
+                state.apply,
+                on_tombstone=on_tombstone,
+                look_up=process.look_up_schema,
+            )
             self._views[key] = (state, reader)
             self._readers.append(reader)
         return self._views[key]

@@ -14,6 +14,8 @@ from sixfold.bus import Bus, NewRecord, TopicSpec, reader
 from sixfold.bus.base import Cleanup
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
+from sixfold.publisher import create_record
+from sixfold.schema_registry import announcements
 from sixfold.testing import Harness
 from sixfold_events.type_registry import TypeRegistry
 
@@ -22,6 +24,9 @@ TOPIC = TopicSpec(name="views.prices", partitions=1)
 
 class PriceSet(Event, topic="views.prices"):
     cents: int
+
+
+OLD_PRICE_SET = PriceSet
 
 
 class KeyedPriceSet(Event, topic="views.keyed", key="item"):
@@ -82,6 +87,17 @@ async def test_a_handler_can_view_the_types_in_reads() -> None:
         await harness.publish(KeyedPriceSet(item="a", cents=2))
         await harness.until_idle()
     assert cents == [1]
+
+
+async def test_a_view_looks_up_the_schema_of_a_newer_publisher() -> None:
+    class PriceSet(Event, topic=TOPIC.name):
+        cents: int
+        currency: str = "EUR"
+
+    async with Harness(events=[OLD_PRICE_SET], topics=[TOPIC]) as harness:
+        await announcements.announce(harness.bus, [PriceSet], harness.clock)
+        await harness.publish_records(create_record(PriceSet(cents=1), source="/test", clock=harness.clock))
+        assert (await harness.process.view(TOPIC.name, Prices)).cents == [1]
 
 
 async def test_views_read_added_partitions_and_apply_a_moved_key_in_order(

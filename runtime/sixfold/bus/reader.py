@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import heapq
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 
 import structlog
 
@@ -19,7 +19,10 @@ from sixfold.bus import binding, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
 from sixfold.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event, cloudevents
-from sixfold_events.type_registry import TypeRegistry
+from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
+
+SchemaLookup = Callable[[str, UnknownSchemaError], Awaitable[None]]
+"""Adds the schema of a topic's record to the registry. Raises DecodeError to skip the record, or TemporaryError."""
 
 # Reading up to the current end: returns all records or raises, on both back ends.
 # An empty fetch only means that nothing arrived in time, because a broker may be slow or unavailable. The end is not
@@ -116,7 +119,7 @@ class _PartitionMerger:
     After partitions were added, a key can have records in two of them. Only their times tell which one is the newest.
     """
 
-    def __init__(self, on_record: Callable[[Record], None]) -> None:
+    def __init__(self, on_record: Callable[[Record], Awaitable[None]]) -> None:
         self._on_record = on_record
         self._queues: defaultdict[int, deque[Record]] = defaultdict(deque)
         """Fetched records by partition number. After a failed read, they wait for the next one."""
@@ -133,10 +136,10 @@ class _PartitionMerger:
                 self._queues[last.partition] += records
                 if last.offset + 1 >= unread.get(last.partition, 0):
                     unread.pop(last.partition, None)
-                self._release(unread)
-        self._release({})
+                await self._release(unread)
+        await self._release({})
 
-    def _release(self, unread: Mapping[int, int]) -> None:
+    async def _release(self, unread: Mapping[int, int]) -> None:
         """Passes on records until the next one may be an unfetched record of a partition in `unread`."""
         if not all(self._queues[number] for number in unread):
             return
@@ -145,7 +148,8 @@ class _PartitionMerger:
         while heads:
             _, number = heapq.heappop(heads)
             queue = self._queues[number]
-            self._on_record(queue.popleft())
+            await self._on_record(queue[0])
+            queue.popleft()
             if queue:
                 heapq.heappush(heads, _build_sort_key(queue[0]))
             elif number in unread:
@@ -166,19 +170,21 @@ async def read_once(bus: Bus, registry: TypeRegistry, topic: str, apply: Callabl
     if not any(ends.values()):
         return
 
-    def on_record(record: Record) -> None:
-        _apply_record(registry, record, apply)
+    async def on_record(record: Record) -> None:
+        await _apply_record(registry, record, apply)
 
     async with bus.assign(partitions, start=EARLIEST) as consumer:
         await _PartitionMerger(on_record).read(dict.fromkeys(partitions, consumer), ends, STALL_TIMEOUT_S)
 
 
-def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event], None]) -> bool:
+async def _apply_record(
+    registry: TypeRegistry, record: Record, apply: Callable[[Event], None], look_up: SchemaLookup | None = None
+) -> bool:
     """Passes the record's event to `apply`, unless it is a tombstone. Returns False if the record is invalid."""
     if record.value is None:
         return True
     try:
-        apply(binding.decode(registry, record))
+        apply(await _decode(registry, record, look_up))
     except (DecodeError, ValueError) as error:
         structlog.get_logger().error(
             "skipped an invalid record of a compacted topic",
@@ -189,6 +195,16 @@ def _apply_record(registry: TypeRegistry, record: Record, apply: Callable[[Event
         )
         return False
     return True
+
+
+async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup | None) -> Event:
+    try:
+        return binding.decode(registry, record)
+    except UnknownSchemaError as unknown:
+        if look_up is None:
+            raise
+        await look_up(record.topic, unknown)
+    return binding.decode(registry, record)
 
 
 class TopicView:
@@ -208,6 +224,7 @@ class TopicView:
         *,
         stalled_s: float = STALL_TIMEOUT_S,
         on_tombstone: Callable[[str], None] | None = None,
+        look_up: SchemaLookup | None = None,
     ) -> None:
         """Creates a view of `topic`. The method `catch_up` reads the events and passes each to the callback `apply`.
 
@@ -219,6 +236,7 @@ class TopicView:
         self.has_lost_records = False
         """Whether the topic has lost events that were applied. A state that must equal the topic needs a new view."""
         self._on_tombstone = on_tombstone
+        self._look_up = look_up
         self._topic = topic
         self._bus = bus
         self._registry = registry
@@ -262,8 +280,8 @@ class TopicView:
         numbers = range(len(self._consumers), counts.get(self._topic, 0))
         return [TopicPartition(self._topic, number) for number in numbers]
 
-    def _read(self, record: Record) -> None:
-        if _apply_record(self._registry, record, self._apply):
+    async def _read(self, record: Record) -> None:
+        if await _apply_record(self._registry, record, self._apply, self._look_up):
             self.invalid_offsets.pop(record.key, None)
         else:
             self.invalid_offsets[record.key] = record.offset

@@ -53,6 +53,7 @@ class SchemaResolver:
 
     def __init__(self, process: Process, settings: RegistrySettings) -> None:
         self._process = process
+        process.look_up_schema = self._resolve_for_view
         self._settings = settings
         self._lock = SingleFlightLock(schema_registry.RegistryUnavailableError)
         self._missing: dict[avro.Identifier, _MissingSchema] = {}
@@ -96,6 +97,13 @@ class SchemaResolver:
             raise schema_registry.SchemaUnavailableError(
                 f"{unknown}{missing.reason}", delay_s=missing.retry_at_s - now_s
             )
+
+    async def _resolve_for_view(self, topic: str, unknown: UnknownSchemaError) -> None:
+        """As `resolve`. Sixfold announces no schemas of its own types, so their views skip the record immediately."""
+        user_types = filter_user_types(self._process.registry.classes.values())
+        if not any(cls.__event__.topic == topic for cls in user_types):
+            raise unknown
+        await self.resolve(unknown)
 
     async def _look_up(self, unknown: UnknownSchemaError) -> tuple[avro.Schema | None, str]:
         """Looks for a record's unknown schema, first in the schema registry and then on the bus.
