@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -43,15 +43,18 @@ class Takeover:
     def _on_page(self) -> None:
         self.checked_pages += 1
 
-    async def read_states(self, partitions: Iterable[TopicPartition]) -> dict[int, StoredState]:
+    async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
         function, states = self._function, {}
         has_floor = bool(function.tables) and self._process.topology.forwards_origin(function.name)
+        texts = [await self._consumer.metadata(partition) for partition in partitions]
+        has_frontier = function.ordering == "time" or any(offset_metadata.decode_read(0, text) for text in texts)
         for number in sorted({partition.partition for partition in partitions}):
             with contextlib.suppress(FencedError):
                 outdated = await self.table_check.check(self._consumer, number)
                 floor_row = await self._consumer.get_row(PROGRESS_TABLE, number, FLOOR_ROW) if has_floor else None
-                states[number] = StoredState(floor_row, await read_checkpoint(self._consumer, number), outdated)
+                checkpoint = await read_checkpoint(self._consumer, number) if has_frontier else None
+                states[number] = StoredState(floor_row, checkpoint, outdated)
         return states
 
     async def read_metadata(
