@@ -318,9 +318,9 @@ class TopicAdmin:
             if error not in (kafka.NoError, kafka.TopicAlreadyExistsError):
                 detail = message[0] if message and message[0] else error.__name__
                 raise errors.UsageError(f"topic {name!r} cannot be created: {detail}")
-        taken = {name for name, code, *_ in response.topic_errors if code}
-        described = await self.describe(sorted(taken), skip_denied=True) if taken else {}
-        return [topic for topic in new_topics if topic.name in taken and topic.name not in described]
+        used_names = {name for name, code, *_ in response.topic_errors if code}
+        described = await self.describe(sorted(used_names), skip_denied=True) if used_names else {}
+        return [topic for topic in new_topics if topic.name in used_names and topic.name not in described]
 
     def _new_topic(self, spec: TopicSpec, assignments: dict[int, list[int]]) -> Any:
         entries = topic_config.to_configs(spec, self._settings)

@@ -214,9 +214,9 @@ def guard_requests(connection: AIOKafkaConnection) -> None:
 def _missing_request_error(connection: AIOKafkaConnection, request: Request) -> BaseException:
     name = type(request).__name__.strip("_").removesuffix("Request")
     versions = get_api_versions(connection).get(request.API_KEY)
-    found = "none" if versions is None else "only versions {} to {}".format(*versions)
+    offer = "none" if versions is None else "only versions {} to {}".format(*versions)
     error: BaseException = kafka.IncompatibleBrokerVersion(
-        f"expected the request {name} (API key {request.API_KEY}), found {found}"
+        f"expected the request {name} (API key {request.API_KEY}), found {offer}"
     )
     return error
 
