@@ -105,6 +105,7 @@ async def _block_producer(bus: KafkaBus, stage: str) -> AsyncIterator[asyncio.Ev
     def find_no_leader(_: object) -> None:
         has_tried.set()
 
+    patch: contextlib.AbstractContextManager[object]
     if stage == "queued":
         patch = mock.patch.object(network.cluster, "leader_for_partition", find_no_leader)
     else:

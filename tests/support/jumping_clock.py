@@ -8,5 +8,5 @@ class JumpingClock(SystemClock):
 
     added_s = 0.0
 
-    def monotonic(self) -> float:  # type: ignore[override]  # that of the base class is a static method
+    def monotonic(self) -> float:
         return SystemClock.monotonic() + self.added_s
