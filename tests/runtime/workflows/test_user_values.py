@@ -43,7 +43,7 @@ async def test_a_lone_surrogate_does_not_block_the_partition(place: str, status:
         if place == "bug":
             raise OSError(FILE_NAME)
         if place == "path":
-            exec(compile("1 / 0", FILE_NAME, "exec"))
+            exec(compile("1 / 0", f"/{FILE_NAME}", "exec"))
         if place == "attribute":
             await run.step(read)
         run.set_state(FILE_NAME, 1)
