@@ -76,6 +76,8 @@ class App:
         resources: Opener | Sequence[Opener] = (),
         around: Hook | Sequence[Hook] = (),
     ) -> None:
+        if not isinstance(name, str):
+            raise errors.UsageError(f'expected a name as in App("shop", functions=[…]), found a {type(name).__name__}')
         if not isinstance(events, Sequence) or not all(map(is_event_class, events)):
             raise errors.UsageError(f"app {name}: expected a list of event classes in events=, found {events}")
         extended = (extend(function, to_tuple(resources), to_tuple(around)) for function in list_functions(functions))

@@ -156,6 +156,8 @@ async def _move_positions(
             )
             finished = offset_metadata.encode(offset, offset_metadata.decode(offset, metadata))
             offsets[partition] = offset
-            texts[partition] = ";".join(filter(None, (finished, declarations.encode_keys(target, partition.topic))))
+            first_count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, count)
+            keys = declarations.encode_keys(target, partition.topic)
+            texts[partition] = ";".join(filter(None, (finished, first_count, keys)))
     async with bus.assign(partitions, group=target.name + key_by.SUFFIX) as consumer:
         await consumer.commit(offsets=offsets, metadata=texts)

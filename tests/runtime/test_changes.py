@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import decimal
 import enum
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import msgspec
 import pydantic
@@ -18,8 +19,10 @@ from sixfold import Context, Event, Tumbling, function
 from sixfold.bus.base import GroupConflictError, TopicPartition, TopicSpec
 from sixfold.errors import DeclarationError
 from sixfold.functions import AnyFunction, FunctionDefinitionError
+from sixfold.row_codec import RowTypeError
 from sixfold.state import row_types
 from sixfold.testing import Harness
+from sixfold_events import models
 
 pytestmark = pytest.mark.integrity
 
@@ -66,14 +69,14 @@ def define_model(**fields: Any) -> Any:
     return pydantic.create_model("Account", **definitions)
 
 
-@pytest.mark.parametrize("define", [define_struct, define_dataclass, define_model])
+@pytest.mark.parametrize("define_type", [define_struct, define_dataclass, define_model])
 @pytest.mark.parametrize("tables", [{}, {"tables": "rows"}], ids=["declared", "opened"])
 async def test_a_renamed_field_stops_the_function(
-    define: Callable[..., Any], tables: dict[str, Any], tmp_path: Path
+    define_type: Callable[..., Any], tables: dict[str, Any], tmp_path: Path
 ) -> None:
-    old, renamed, both = define(balance=0), define(amount=0), define(balance=0, amount=0)
+    old, renamed, both = define_type(balance=0), define_type(amount=0), define_type(balance=0, amount=0)
     await run(declare(list[old], [old(balance=100)], **tables), tmp_path)  # type: ignore[valid-type]
-    with pytest.raises(DeclarationError, match="row 'a': the stored value has the field balance, which Account lacks"):
+    with pytest.raises(DeclarationError, match=r"row 'a': the stored value has the field balance, .* lose its value"):
         await run(declare(list[renamed], [renamed(amount=1)], **tables), tmp_path)  # type: ignore[valid-type]
     await run(declare(list[both], [both(amount=1)], **tables), tmp_path)  # type: ignore[valid-type]
 
@@ -92,15 +95,78 @@ async def test_the_aggregates_of_windows_are_checked(tmp_path: Path) -> None:
         await run(declare_windows(define_struct(amount=1)()), tmp_path)
 
 
-def test_a_type_changes_with_each_nested_part() -> None:
-    def describe(members: str = "OPEN CLOSED", cents: type = int) -> row_types.RowType:
-        line: Any = TypedDict("line", {"cents": cents})  # type: ignore[valid-type]
-        state = enum.Enum("state", members)  # type: ignore[misc]
-        return row_types.describe(msgspec.defstruct("Order", [("state", state), ("lines", dict[str, line | None])]))
+class Pair(NamedTuple):
+    cents: int
 
-    assert describe() == describe() != describe(cents=str)
-    assert not row_types.find_moved_part(describe(), describe("OPEN CLOSED PAID"))
-    assert "OPEN is stored as number 1" in row_types.find_moved_part(describe(), describe("NEW OPEN CLOSED"))
+
+class LongerPair(NamedTuple):
+    cents: int
+    limit: int = 0
+
+
+def define(name: str, options: dict[str, Any] | None = None, **fields: Any) -> Any:
+    """Each field is a type, or a type and a default."""
+    specs = [(field, *spec) if isinstance(spec, tuple) else (field, spec) for field, spec in fields.items()]
+    return msgspec.defstruct(name, specs, **(options or {}))
+
+
+def wrap(hint: Any) -> Any:
+    return pydantic.create_model("Row", value=(hint, ...))
+
+
+def list_row_changes() -> dict[str, tuple[Any, Any, Any, str]]:
+    """Returns the old type, a value, the new type, and the error; that is empty if the change is harmless."""
+    create_enum: Any = enum.Enum
+    create_dict: Any = TypedDict
+    state, sparse, tagged = create_enum("State", "NEW PAID"), {"omit_defaults": True}, {"tag": True}
+    account, noted = define("A", sparse, cents=(int, 0)), define("A", sparse, cents=(int, 0), note=(str, ""))
+    opened, closed = define("Open", tagged), define("Closed", tagged)
+    card, refund = define_model(cents=0), pydantic.create_model("Refund", cents=(int, ...), why=(str, ""))
+    outer = define("Outer", cents=int, inner=define("Inner"))
+    nested = define("Outer", inner=define("Inner", cents=(int, 0)))
+    partial = [create_dict("Line", {name: int}, total=False) for name in ("cents", "amount")]
+    moment = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+    return {
+        "enum extended": (state, state.PAID, create_enum("Status", "NEW PAID SENT"), ""),
+        "enum renumbered": (state, state.PAID, create_enum("Status", "PAID NEW"), "PAID in row is stored as number 2"),
+        "tuple extended": (Pair, Pair(1), LongerPair, ""),
+        "key renamed": (partial[0], {"cents": 5}, partial[1], "would lose its value"),
+        "dict to struct": (dict[str, int], {"amount": 5}, account, "would lose its value"),
+        "field moved": (outer, msgspec.convert({"cents": 5, "inner": {}}, outer), nested, "would lose its value"),
+        "field removed": (noted, noted(note="a"), account, ""),
+        "omitted default": (account, account(), define("A", sparse, cents=(int, 100)), "a missing row.cents"),
+        "tag removed": (opened | closed, closed(), define("Open", cents=(int, 0)), "is stored as a tag"),
+        "model shadowed": (wrap(card), {"value": card()}, wrap(refund | card), "is stored as choice 0"),
+        "text to number": (wrap(str), {"value": "007"}, wrap(int), "'007' would be read as 7"),
+        "number to time": (wrap(int), {"value": 86_400_000}, wrap(datetime.datetime), "would be read as"),
+        "list to set": (list[int], [5, 5, 7], set[int], "would be read as"),
+        "number to Decimal": (int, 5, decimal.Decimal, ""),
+        "struct to model": (define("Row", value=datetime.datetime), {"value": moment}, wrap(datetime.datetime), ""),
+    }
+
+
+@pytest.mark.parametrize("change", list_row_changes())
+def test_a_row_is_read_as_it_was_written_or_the_type_is_rejected(change: str) -> None:
+    old, value, new, expected = list_row_changes()[change]
+    stored, data = row_types.describe(old), models.encode_row(value)
+    assert stored == row_types.describe(list_row_changes()[change][0]) != row_types.describe(new)
+    problem = row_types.find_changed_convention(stored, row_types.describe(new))
+    try:
+        row_types.RowCheck(stored, new).check(data)
+    except RowTypeError as error:
+        problem = problem or str(error)
+    assert expected in problem
+    assert bool(problem) == bool(expected)
+
+
+async def test_a_field_may_be_removed_and_another_added_by_a_later_version(tmp_path: Path) -> None:
+    old = define_struct(balance=0, limit=0)
+    await run(declare(old, old()), tmp_path)
+    for row_type in (define_struct(balance=0), define_struct(balance=0, fee=0)):
+        await run(function(on=Sale, name="keep", tables={"rows": row_type})(ignore), tmp_path)
+
+
+async def ignore(sale: Any, ctx: Context) -> None: ...
 
 
 @pytest.mark.parametrize("has_table", [True, False], ids=["rows", "named timers"])

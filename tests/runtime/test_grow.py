@@ -14,7 +14,7 @@ from tests.runtime.test_pause import BOTH_BUSES, SETTINGS
 from tests.support import buses, naming
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms
 
-from sixfold import Context, Event, errors, function, grow
+from sixfold import Context, Event, Retry, errors, function, grow
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.bus.partitioner import select_partition
 from sixfold.functions import AnyFunction
@@ -22,6 +22,7 @@ from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.topology import Topology
 from sixfold.worker import runner
+from sixfold.worker.dead_letters import DeadLetters
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity
@@ -118,3 +119,43 @@ async def test_state_is_kept_after_partitions_were_added(
         assert shop.numbers == {name: list(range(6)) for name in SHOPS}
         with pytest.raises(errors.UsageError, match="a rewind cannot build its tables again"):
             await grow.check_rebuild(bus, after)
+
+
+async def test_a_dead_letter_from_before_the_growth_is_redriven(tmp_path: Path, names: naming.Names) -> None:
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        shop = Shop(bus, names, tmp_path)
+        before, after = shop.declare(retry=Retry(attempts_max=1)), shop.declare(key_by={shop.sale: "shop"})
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
+        shop.failing_number = 0
+        await shop.publish(0, 2)
+        async with shop.run(before) as [function_runner]:
+            await eventually(lambda: function_runner.counters.records == len(SHOPS), "one becomes a dead letter")
+        shop.failing_number = None
+        await bus.alter_topic(TopicSpec(name=shop.topic, partitions=3))
+        await grow.keep_state(shop.create_process(after), after)
+        async with DeadLetters(bus, after) as letters:
+            await letters.redrive(None)
+        async with shop.run(after):
+            await eventually(lambda: SHOPS[-1] in shop.numbers, "the dead letter is handled")
+
+
+@BOTH_BUSES
+async def test_latest_skips_no_event_of_an_added_partition(
+    bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
+) -> None:
+    async with buses.open_bus(bus_location) as bus:
+        shop, numbers = Shop(bus, names, tmp_path), list[int]()
+
+        @function(on=shop.sale, name=shop.name, start="latest")
+        async def note(sale: Any, ctx: Context) -> None:
+            numbers.append(sale.number)
+
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=1)])
+        await shop.publish(0, 1)
+        async with shop.run(note) as [function_runner]:
+            await eventually(lambda: function_runner.worker and function_runner.worker.has_started, "it starts")
+        await bus.alter_topic(TopicSpec(name=shop.topic, partitions=3))
+        await shop.publish(1, 3)
+        async with shop.run(note):
+            await eventually(lambda: len(numbers) == len(SHOPS), "each later sale is handled")
+        assert set(numbers) == {1}

@@ -442,3 +442,21 @@ def test_the_envelope_of_kafka_connect_is_not_read_as_an_empty_event() -> None:
         registry.decode_as(Remark, value)
     assert registry.decode_as(Enveloped, value) == Enveloped(payload={"text": "a"})
     assert registry.decode_as(Remark, b'{"schema":"v1","text":"a"}') == Remark(text="a")
+
+
+async def test_a_class_in_json_reads_the_data_of_a_structured_event() -> None:
+    class Noted(Event, type="notes", topic="notes", format="json"):
+        text: str = ""
+
+    texts: list[str] = []
+
+    @function(on=Noted)
+    async def read(note: Noted, ctx: Context) -> None:
+        texts.append(note.text)
+
+    envelope = {"specversion": "1.0", "id": "1", "source": "/other", "type": "notes", "data": {"text": "a"}}
+    async with Harness(read) as harness:
+        headers = [("content-type", b"application/cloudevents+json")]
+        await harness.publish_records(NewRecord("notes", json.dumps(envelope).encode(), headers=headers))
+        await harness.until_idle()
+    assert texts == ["a"]

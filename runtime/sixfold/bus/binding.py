@@ -98,6 +98,8 @@ def decode(registry: TypeRegistry, record: Record) -> Event:
     classes = [cls for cls in registry.classes.values() if cls.__event__.topic == record.topic]
     if hinted is not None and (hinted in classes or not classes):
         classes = [hinted]
+    if not classes:
+        raise DecodeError(f"expected an event class for {record.topic}, found none; name it in reads= or events=")
     if len(classes) != 1:
         raise DecodeError(
             f"expected one event type for {record.topic}, found {len(classes)}, and the record's header ce_type is "
@@ -119,7 +121,7 @@ def _verify_changed(record: Record, binding: bytes) -> Record:
     if binding[_ID] == b"%08x" % crc32(copied_id):
         headers = _replace_copied_attributes(record, copied_id, has_same_value=has_same_value)
     else:
-        headers = list(record.headers)
+        headers = _remove_copied_type(record)
     return msgspec.structs.replace(record, headers=_select_foreign_headers(headers))
 
 
@@ -155,6 +157,14 @@ def _replace_copied_attributes(record: Record, copied_id: bytes, *, has_same_val
         elif name == "content-type" and cloudevents.is_structured(record.value, record.headers):
             headers.append((name, value))
     return [*headers, ("ce_id", format_position_id(record).encode()), ("ce_causationid", copied_id)]
+
+
+def _remove_copied_type(record: Record) -> list[Header]:
+    """Returns the headers of a record with another producer's id. If that has only appended its id, the type is a hint."""
+    names = [name for name, _ in record.headers]
+    appended = names[names.index(HEADER) :]
+    is_copied = "ce_id" in appended and "ce_type" not in appended
+    return [(TYPE_HINT_HEADER if is_copied and name == "ce_type" else name, value) for name, value in record.headers]
 
 
 def _select_foreign_headers(headers: list[Header]) -> list[Header]:

@@ -28,7 +28,9 @@ READ_PREFIX = "read:"
 """Part with the offset below which the checkpoint of a time-ordered function describes records."""
 KEYS_PREFIX = "keys:"
 """Part with the types that a `NAME.key-by` copies, and their keys (`state/declarations.py`)."""
-_PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX)
+PARTITIONS_PREFIX = "partitions:"
+"""Part with the topic's number of partitions when a function with `start="latest"` first read it."""
+_PREFIXES = (PREFIX, ATTEMPTS_PREFIX, FLOOR_PREFIX, FRONTIER_PREFIX, READ_PREFIX, KEYS_PREFIX, PARTITIONS_PREFIX)
 _ANY_PREFIX = re.compile(r"[a-z]+:")
 TEXT_CHARS_MAX = 3_500
 """Maximum length of the part ``gaps:``. The rest is for attempts and for additions of the back end."""

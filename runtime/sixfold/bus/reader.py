@@ -123,6 +123,7 @@ class _PartitionMerger:
         self._on_record = on_record
         self._queues: defaultdict[int, deque[Record]] = defaultdict(deque)
         """Fetched records by partition number. After a failed read, they wait for the next one."""
+        self._has_reported_missing_time = False
 
     async def read(
         self, consumers: Mapping[TopicPartition, Consumer], ends: Mapping[TopicPartition, int], stalled_s: float
@@ -134,10 +135,22 @@ class _PartitionMerger:
             async for records in read_to_end(consumer, own_ends, stalled_s=stalled_s):
                 last = records[-1]
                 self._queues[last.partition] += records
+                if len(ends) > 1 and not self._has_reported_missing_time:
+                    self._report_missing_time(records)
                 if last.offset + 1 >= unread.get(last.partition, 0):
                     unread.pop(last.partition, None)
                 await self._release(unread)
         await self._release({})
+
+    def _report_missing_time(self, records: Iterable[Record]) -> None:
+        if record := next((record for record in records if record.timestamp_ms < 0), None):
+            self._has_reported_missing_time = True
+            structlog.get_logger().warning(
+                "a record has no timestamp, so a view may keep an older value of its key if partitions were added; let "
+                "the producer set timestamps, or give the topic message.timestamp.type=LogAppendTime",
+                action="view.no_timestamp",
+                record=f"{record.topic}:{record.partition}:{record.offset}",
+            )
 
     async def _release(self, unread: Mapping[int, int]) -> None:
         """Passes on records until the next one may be an unfetched record of a partition in `unread`."""

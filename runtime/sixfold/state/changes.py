@@ -179,7 +179,8 @@ class _KeyByCheck:
             return any(self._copied.get(tp, 0) < offset for tp, offset in handled.items())
         # On Kafka, rows can be stored before the first offset is committed.
         inputs = [old for stored in await self._read_used_declarations() for old in stored.inputs]
-        return any(old.type == item.type and not old.is_copied for old in inputs) and not any(self._copied.values())
+        is_direct = any((old.type, old.topic, old.is_copied) == (item.type, item.topic, False) for old in inputs)
+        return is_direct and not any(self._copied.values())
 
     async def _depends_on_key(self) -> bool:
         """Whether there is state under the old key, or a copy with that key that would create some."""
@@ -203,7 +204,8 @@ class _KeyByCheck:
 
 def _explain_new_group(item: Input) -> str:
     change = "now has key_by=, but was handled without it" if item.is_copied else "was handled with key_by="
-    return f"{item.type} {change}, so events of {item.topic} would be handled again or skipped; {_NEW_NAME}"
+    growth = ". If partitions were added, run `sixfold grow` instead" if item.is_copied else ""
+    return f"{item.type} {change}, so events of {item.topic} would be handled again or skipped; {_NEW_NAME}{growth}"
 
 
 async def _has_declared_keys(
@@ -285,9 +287,9 @@ class TableCheck:
                 return problem
             if stored.row_type == declared.row_type:
                 return ""
-            if problem := row_types.find_moved_part(stored.row_type, declared.row_type):
+            if problem := row_types.find_changed_convention(stored.row_type, declared.row_type):
                 return f"table {table!r}: {problem}"
-        return await self._find_unreadable_row(table_reader, table, number)
+        return await self._find_unreadable_row(table_reader, table, number, None if stored is None else stored.row_type)
 
     async def _find_input_problem(self, previous: tuple[Input, ...], inputs: tuple[Input, ...]) -> str:
         if previous == inputs or previous in self._accepted_inputs:
@@ -318,17 +320,19 @@ class TableCheck:
         ends = {tp: offset for tp, offset in committed.items() if fnmatch.fnmatchcase(tp.topic, topic)}
         return await _has_declared_keys(self._process, function, item, ends)
 
-    async def _find_unreadable_row(self, table_reader: TableReader, table: str, number: int) -> str:
+    async def _find_unreadable_row(
+        self, table_reader: TableReader, table: str, number: int, stored: row_types.RowType | None
+    ) -> str:
         row_type: Any = declarations.get_row_type(self._function, table)
         if row_type is Any:
             return ""
         spec = next((spec for spec in self._function.windows if spec.name == table), None)
         start, end = (b"", rows.INDEX_START) if spec is None else windows.get_value_range(spec)
-        codec, now_ms = row_codec.get_codec(row_type), clocks.now_ms(self._process.clock)
+        row_check, now_ms = row_types.RowCheck(stored, row_type), clocks.now_ms(self._process.clock)
         while page := await table_reader.scan_rows(table, number, start=start, end=end, limit=PAGE_ROWS):
             for key, data in rows.list_visible(page, now_ms):
                 try:
-                    codec.decode_checked(data)
+                    row_check.check(data)
                 except row_codec.RowTypeError as error:
                     return f"table {table!r}, row {key[:100].decode(errors='replace')!r}: {error}"
             last_key, _ = page[-1]

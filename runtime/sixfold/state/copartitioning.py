@@ -46,6 +46,7 @@ class Copartitioning:
         # The framework selects the partitions of the others: a retry keeps the number of the original record.
         self._names = [name for name in names if name not in (function.retry_topic, topics.TICKS.name)]
         self._partitions: dict[str, int] = {}
+        self._copied_partitions: dict[str, int] = {}
         self._has_named_timers = self._confirmed_timers = False
         self._misplaced: Record | None = None
 
@@ -55,6 +56,9 @@ class Copartitioning:
         Call it before any record is read. `topic_specs` has the function's topics. Raises CopartitioningError.
         """
         self._partitions = {name: topic_specs[name].partitions for name in self._names if name in topic_specs}
+        copied_topics = (cls.__event__.topic for cls in self._function.key_by)
+        if count := self._partitions.get(self._function.by_key_topic):
+            self._copied_partitions = dict.fromkeys(copied_topics, count)
         if self._function.has_keyed_state:
             await self._confirm(self._function.tables, creates_tables=creates_tables)
 
@@ -94,7 +98,7 @@ class Copartitioning:
         """
         record = self._misplaced
         with contextlib.suppress(BusError):
-            if record is not None and record.topic in (topic_specs := await self._bus.topics([record.topic])):
+            if record is not None and record.topic in (topic_specs := await self._bus.topics(self._partitions)):
                 before, now = self._partitions[record.topic], topic_specs[record.topic].partitions
                 if now != before:
                     raise self._partition_count_error(record.topic, before, now, _format_position(record))
@@ -123,7 +127,8 @@ class Copartitioning:
 
     def _check(self, record: Record) -> None:
         """Raises CopartitioningError if `record` is not in the partition of its key."""
-        partitions = self._partitions.get(record.topic)
+        # Only a dead letter from before `sixfold grow` has a topic that the function now reads through `NAME.by-key`.
+        partitions = self._partitions.get(record.topic) or self._copied_partitions.get(record.topic)
         if partitions is None or record.key is None:
             return
         expected = select_partition(record.key, partitions)

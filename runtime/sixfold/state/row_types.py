@@ -3,52 +3,121 @@
 from __future__ import annotations
 
 import contextlib
+import datetime
 import enum
 import hashlib
 import re
+import reprlib
+import types
 import typing
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
 
+from sixfold import row_codec
 from sixfold_events import models
 
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 """It differs in each process, for example in the text of a validator."""
+_ANY_FIELD = "*"
+_ADVICE = "Keep the old field beside the new one, or use a table with another name"
 
 
 class RowType(msgspec.Struct, frozen=True, kw_only=True):
     """What a later version needs to know about the type with which rows were written."""
 
     digest: str
-    """It changes with the name, the type or the default of any field."""
-    numbers: dict[str, int] = {}
-    """The parts that are stored as a number and not by name, by their path: fields of tuples, and members of enums."""
+    """It changes with the name or the type of any field."""
+    fields: tuple[str, ...] = ()
+    """The paths of the fields that are stored by name. That of a dict ends with `*`."""
+    conventions: dict[str, str] = {}
+    """What a row does not say about a part, by its path: for example, which field of a tuple is the first."""
 
 
 class _Part(NamedTuple):
     path: str
-    description: str
-    number: int | None = None
+    description: str = ""
+    is_field: bool = False
+    convention: str = ""
 
 
 def describe(value_type: Any) -> RowType:
     """Returns the description of a type that `row_codec.get_codec` accepts."""
     parts = list(_walk(value_type, "row", ()))
-    digest = hashlib.blake2s(repr(parts).encode(), digest_size=8).hexdigest()
-    return RowType(digest=digest, numbers={part.path: part.number for part in parts if part.number is not None})
+    return RowType(
+        digest=hashlib.blake2s(repr(parts).encode(), digest_size=8).hexdigest(),
+        fields=tuple(sorted({part.path for part in parts if part.is_field})),
+        conventions={part.path: part.convention for part in parts if part.convention},
+    )
 
 
-def find_moved_part(stored: RowType, declared: RowType) -> str:
-    """Describes a part that `declared` reads under another number than `stored` has written; empty if there is none."""
-    for path, number in declared.numbers.items():
-        if stored.numbers.get(path, number) != number:
+def find_changed_convention(stored: RowType, declared: RowType) -> str:
+    """Describes a part to which `declared` gives another meaning than `stored`; empty if there is none."""
+    for path, convention in declared.conventions.items():
+        if stored.conventions.get(path, convention) != convention:
             return (
-                f"{path} is stored as number {stored.numbers[path]}, but is now number {number}, so it would get another "
-                "value. Keep the old order, and add new fields and members at the end"
+                f"{path} is stored as {stored.conventions[path]}, but is now {convention}, so rows would get other values. "
+                "Undo that, and add new fields and members at the end; or use a table with another name"
             )
     return ""
+
+
+class RowCheck:
+    """Finds the rows that were written with the type `stored`, and that `value_type` would read as something else."""
+
+    def __init__(self, stored: RowType | None, value_type: Any) -> None:
+        self._codec = row_codec.get_codec(value_type)
+        self._stored = stored
+        old_paths = () if stored is None else stored.fields
+        self._old_names = {path.rpartition(".")[2] for path in old_paths}
+        self._added = sorted(set(describe(value_type).fields).difference(old_paths))
+
+    def check(self, data: bytes) -> None:
+        """Raises RowTypeError if the row `data` cannot be decoded, would change, or seems to have a renamed field."""
+        if self._stored is None:
+            self._codec.decode_checked(data)
+            return
+        value = self._codec.decode(data)
+        with contextlib.suppress(msgspec.MsgspecError, TypeError, ValueError):  # such as a dict whose keys have fields
+            if (encoded := self._codec.encode_unchecked(value)) != data:
+                self._compare(msgspec.msgpack.decode(data), msgspec.msgpack.decode(encoded))
+
+    def _compare(self, stored: Any, read: Any) -> None:
+        if isinstance(stored, dict) and isinstance(read, dict):
+            fields = {str(name): value for name, value in read.items()}
+            for name, value in stored.items():
+                if str(name) in fields:
+                    self._compare(value, fields[str(name)])
+                else:
+                    self._check_dropped(str(name))
+        elif isinstance(stored, list) and isinstance(read, list) and len(stored) <= len(read):
+            if sorted(map(repr, stored)) != sorted(map(repr, read)):  # a set has no order
+                for pair in zip(stored, read, strict=False):
+                    self._compare(*pair)
+        elif not _is_same_scalar(stored, read):
+            raise row_codec.RowTypeError(
+                f"the stored value {reprlib.repr(stored)} would be read as {reprlib.repr(read)}. {_ADVICE}"
+            )
+
+    def _check_dropped(self, name: str) -> None:
+        """A field may be removed, unless another is added. One that an earlier version has removed does not count."""
+        if self._added and not self._old_names.isdisjoint((name, _ANY_FIELD)):
+            raise row_codec.RowTypeError(
+                f"the stored value has the field {name}, which the type lacks, and the type has the new field "
+                f"{self._added[0].removeprefix('row.')}; a renamed field would lose its value. {_ADVICE}"
+            )
+
+
+def _is_same_scalar(stored: Any, read: Any) -> bool:
+    """A `Decimal` is stored as text, and pydantic also stores times and bytes as text."""
+    if stored == read or str(stored) == str(read):
+        return True
+    text, other = (stored, read) if isinstance(stored, str) else (read, stored)
+    with contextlib.suppress(TypeError, ValueError):
+        if isinstance(other, datetime.datetime):
+            return datetime.datetime.fromisoformat(text) == other
+    return isinstance(text, str) and other == text.encode()
 
 
 def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
@@ -58,30 +127,64 @@ def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
         return
     ancestors = (*ancestors, hint)
     if origin is typing.Annotated:
-        arguments = arguments[:1]
+        yield from _walk(arguments[0], path, ancestors)
+    elif origin in (typing.Union, types.UnionType):
+        yield from _walk_union(arguments, path, ancestors)
     elif isinstance(origin, enum.EnumMeta):
         yield from _walk_members(origin, path)
-    elif isinstance(origin, type):
-        yield from _walk_fields(origin, path, ancestors)
-    for argument in arguments:
-        yield from _walk(argument, path, ancestors)
+    else:
+        if isinstance(origin, type):
+            yield from _walk_fields(origin, path, ancestors)
+        for index, argument in enumerate(arguments):
+            yield from _walk(argument, f"{path}[{index}]", ancestors)
+
+
+def _walk_union(members: tuple[Any, ...], path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
+    for member in members:
+        yield from _walk(member, path, ancestors)
+    if sum(_get_tag(member) is not None for member in members) > 1:
+        yield _Part(f"the class of {path}", convention="a tag")
+    for index, member in enumerate(filter(models.is_pydantic, members)):  # pydantic takes the first that fits
+        yield _Part(f"{member.__name__} in {path}", convention=f"choice {index}")
 
 
 def _walk_members(cls: Any, path: str) -> Iterator[_Part]:
     for member in cls:
-        number = member.value if isinstance(member.value, int) else None
-        yield _Part(f"{path}.{cls.__name__}.{member.name}", repr(member.value), number)
+        convention = f"number {member.value}" if isinstance(member.value, int) else ""
+        yield _Part(f"{member.name} in {path}", repr(member.value), convention=convention)
 
 
 def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
-    config = getattr(cls, "__struct_config__", None)
+    config, fields = getattr(cls, "__struct_config__", None), _list_fields(cls)
     is_tuple = issubclass(cls, tuple) or bool(config and config.array_like)
-    if config and config.tag is not None:
-        path = f"{path}.{config.tag}"
-    for index, field in enumerate(_list_fields(cls)):
-        field_path = f"{path}.{field.name}"
-        yield _Part(field_path, f"{field.encode_name} {field.get_default is None}", index if is_tuple else None)
+    if cls in (Any, object) or (issubclass(cls, Mapping) and not fields):
+        yield _Part(f"{path}.{_ANY_FIELD}", is_field=True)
+    elif models.is_pydantic(cls):
+        yield _Part(f"{cls.__name__} in {path}", convention="choice 0")
+    if _get_tag(cls) is not None:
+        path = f"{path}.{_get_tag(cls)}"
+    elif fields:
+        yield _Part(f"the class of {path}", convention="the only one")
+    for index, field in enumerate(fields):
+        name = field.name if is_tuple or models.is_pydantic(cls) else field.encode_name
+        field_path = f"{path}.{name}"
+        convention = f"number {index}" if is_tuple else ""
+        yield _Part(field_path, str(field.get_default is None), is_field=not is_tuple, convention=convention)
         yield from _walk(field.type, field_path, ancestors)
+    for name, default in _list_omitted_defaults(cls).items():
+        yield _Part(f"a missing {path}.{name}", convention=repr(default))
+
+
+def _list_omitted_defaults(cls: Any) -> dict[str, Any]:
+    """Returns the constant defaults that a struct does not store. The result of a factory may differ each time."""
+    if not isinstance(cls, msgspec.StructMeta) or not cls.__struct_config__.omit_defaults:
+        return {}
+    fields = msgspec.structs.fields(cls)
+    return {field.encode_name: field.default for field in fields if field.default is not msgspec.NODEFAULT}
+
+
+def _get_tag(cls: Any) -> Any:
+    return cls.__struct_config__.tag if isinstance(cls, msgspec.StructMeta) else None
 
 
 def _list_fields(cls: Any) -> tuple[models.FieldInfo, ...]:

@@ -39,6 +39,8 @@ from sixfold_events.types.system import ScheduleFired
 
 _TYPE_INDEX = 2
 """Position of `ce_type` in headers written by Sixfold (cloudevents.to_headers). Others' headers are searched."""
+_STRUCTURED_MARK = b'"specversion"'
+"""A value without it is no whole CloudEvent in JSON, so its content type need not be read."""
 
 
 class EventDecoder:
@@ -78,7 +80,7 @@ class EventDecoder:
         name = get_event_type(record) if record.headers else self._single_type_by_topic.get(record.topic)
         name = name or self._infer_type(record, value)
         codec = self._codecs.get(name)
-        if codec is not None and value.startswith(codec.prefix):
+        if codec is not None and value.startswith(codec.prefix) and _STRUCTURED_MARK not in value:
             return codec.decode_current(value)  # same result as `decode_as`, but faster
         cls = self._classes.get(name)
         if cls is not None:
@@ -176,6 +178,7 @@ class KeyByDecoder:
     def __init__(self, function: AnyFunction, registry: TypeRegistry) -> None:
         direct_types = tuple(cls for cls in function.on if cls not in function.key_by)
         self._direct_topics = {cls.__event__.topic for cls in direct_types}
+        self._copied_topics = {cls.__event__.topic for cls in function.key_by}
         self._direct = EventDecoder(dataclasses.replace(function, on=direct_types), registry)
         copied = dataclasses.replace(function, on=tuple(function.key_by), key_by={}, filter=())
         self._copies = EventDecoder(copied, registry)
@@ -183,7 +186,9 @@ class KeyByDecoder:
     def decode(self, record: Record) -> Event | Tombstone | SkipReason:
         """Decodes `record` as `EventDecoder.decode` does."""
         # Not by the function's name: a shadow run reads the copies for a function with another name.
-        is_copy = record.topic.endswith(BY_KEY_SUFFIX) and record.topic not in self._direct_topics
+        # A dead letter from before `sixfold grow` returns with its original topic.
+        is_copied = record.topic.endswith(BY_KEY_SUFFIX) or record.topic in self._copied_topics
+        is_copy = is_copied and record.topic not in self._direct_topics
         return (self._copies if is_copy else self._direct).decode(record)
 
 

@@ -375,7 +375,7 @@ class PartitionState:
         if self.progress is not None and (checkpoint := self.progress.pop_writes(has_rows=bool(batch.state))):
             batch.state = {**batch.state, (PROGRESS_TABLE, self.number): checkpoint}
         for partition in self.partitions:
-            if metadata := ";".join(filter(None, (partition.encode_metadata(), partition.copied_keys))):
+            if metadata := ";".join(filter(None, (partition.encode_metadata(), partition.fixed_metadata))):
                 batch.metadata[partition.tp] = metadata
             if metadata or partition.offset_advanced or partition.is_note_outdated:
                 batch.offsets[partition.tp] = partition.position
@@ -411,8 +411,8 @@ class Partition:
         "backlog_records",
         "base",
         "commits_attempts",
-        "copied_keys",
         "deduplicator",
+        "fixed_metadata",
         "highest",
         "is_ahead",
         "is_merged",
@@ -478,8 +478,8 @@ class Partition:
         """Number of failed attempts by offset, for unfinished records."""
         self.commits_attempts = True
         """Whether those attempts also count for the partition's next owner."""
-        self.copied_keys = ""
-        """For a `NAME.key-by`: the part `keys:` of each commit."""
+        self.fixed_metadata = ""
+        """Parts of the metadata that are the same in each commit; see `Takeover.encode_fixed_parts`."""
         self.journal_number = 0
         """Number of this partition in the journal."""
         self.suspects: set[int] = set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -37,11 +38,37 @@ class Takeover:
         self._process = process
         self._consumer = consumer
         self.table_check = TableCheck(process, function, self._on_page)
+        self._first_counts: dict[str, int] = {}
+        """With `start="latest"`: the number of partitions that each topic had when the function first read it."""
         self.checked_pages = 0
         """Number of pages of rows that were checked. It shows the watchdog that a long check advances."""
 
     def _on_page(self) -> None:
         self.checked_pages += 1
+
+    async def find_bases(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """Returns where reading starts. `start="latest"` does not apply to a partition that was added since."""
+        bases = {partition: self._consumer.position(partition) for partition in partitions}
+        if self._function.start.at != "latest" or not partitions:
+            return bases
+        bus = self._process.require_bus()
+        texts = await bus.committed_metadata(self._function.name)
+        self._first_counts |= await bus.count_partitions({partition.topic for partition in partitions})
+        for partition, text in texts.items():
+            if count := offset_metadata.decode_time(offset_metadata.PARTITIONS_PREFIX, text):
+                self._first_counts[partition.topic] = count
+        for partition in partitions:
+            is_added = partition.partition >= self._first_counts.get(partition.topic, math.inf)
+            if is_added and partition not in texts and not await self._consumer.metadata(partition):
+                bases[partition] = (await bus.offsets(partition)).start
+                with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
+                    await self._consumer.seek(partition, bases[partition])
+        return bases
+
+    def encode_fixed_parts(self, topic: str) -> str:
+        """Returns the parts of the metadata that each offset of `topic` gets."""
+        count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, self._first_counts.get(topic, 0))
+        return ";".join(filter(None, (count, self._encode_keys(topic))))
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
@@ -78,17 +105,18 @@ class Takeover:
         await self._commit_keys(bases, texts)
         return texts
 
-    def encode_keys(self, topic: str) -> str:
+    def _encode_keys(self, topic: str) -> str:
         """Returns the part `keys:` for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""
         function = self._function
         return declarations.encode_keys(function.target, topic) if isinstance(function, key_by.KeyByFunction) else ""
 
     async def _commit_keys(self, bases: Mapping[TopicPartition, int], texts: Mapping[TopicPartition, str]) -> None:
         """Stores new keys before the first copy, because a crash can leave copies without an offset."""
+        prefixes = (offset_metadata.PARTITIONS_PREFIX, offset_metadata.KEYS_PREFIX)
         changed = {
-            partition: offset_metadata.replace_parts(text, (offset_metadata.KEYS_PREFIX,), keys)
+            partition: offset_metadata.replace_parts(text, prefixes, self.encode_fixed_parts(partition.topic))
             for partition, text in texts.items()
-            if (keys := self.encode_keys(partition.topic)) and keys not in text.split(";")
+            if (keys := self._encode_keys(partition.topic)) and keys not in text.split(";")
         }
         if changed:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called

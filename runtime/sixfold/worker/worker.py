@@ -557,7 +557,7 @@ class Worker:
 
     async def _take_over(self, partitions: Sequence[TopicPartition]) -> None:
         self._is_assigning = True
-        bases = {tp: self._consumer.position(tp) for tp in partitions}
+        bases = await self._takeover.find_bases(partitions)
         if await self._is_paused():
             raise PausedError(f"{self.function.name} is paused")
         numbers = {} if self._journal is None else self._journal.assign_numbers(partitions)
@@ -570,7 +570,7 @@ class Worker:
                 tp, self._consumer, state=self._get_or_create_state(tp.partition), base=base, metadata=metadata
             )
             partition.commits_attempts = not self._settings.stops_at_dead_letter  # the old version gets all attempts
-            partition.copied_keys = self._takeover.encode_keys(tp.topic)
+            partition.fixed_metadata = self._takeover.encode_fixed_parts(tp.topic)
             self._fetcher.partitions[tp] = partition
             assigned.append(partition)
             # With "latest", reading would otherwise start at the end again, and skip records that arrived meanwhile.

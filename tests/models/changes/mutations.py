@@ -17,6 +17,6 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
     "list-ignored-by-time": lambda: mock.patch(
         "sixfold.worker.event_time.partition.TimeOrderedPartition._is_listed", return_value=False
     ),
-    "renamed-field-accepted": lambda: mock.patch("sixfold.row_codec.Codec.find_renamed_field", return_value=""),
+    "renamed-field-accepted": lambda: mock.patch("sixfold.state.row_types.RowCheck._check_dropped"),
     "key-by-unchecked": lambda: mock.patch("sixfold.state.changes.check_key_by", mock.AsyncMock()),
 }

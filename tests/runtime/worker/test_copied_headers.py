@@ -167,9 +167,10 @@ async def test_a_changed_structured_event_is_read_in_the_form_that_it_has() -> N
     assert [event.amount for event in events] == [1, 2, 3]
 
 
-async def test_an_id_that_another_producer_has_set_still_identifies_duplicates() -> None:
+@pytest.mark.parametrize("own_type", [[("ce_type", b"line")], []], ids=["own type", "copied type"])
+async def test_an_id_that_another_producer_has_set_still_identifies_duplicates(own_type: list[Header]) -> None:
     events: list[Line] = []
-    record = copy(PAYMENT, ("ce_id", b"own"), ("ce_type", b"line"), topic="lines", value=OTHER_VALUE)
+    record = copy(PAYMENT, ("ce_id", b"own"), *own_type, topic="lines", value=OTHER_VALUE)
     async with Harness(create_reader(events), topics=TOPICS) as harness:
         await deliver(harness, record, record)
     assert events == [Line(account="a", amount=2)]

@@ -629,7 +629,7 @@ class KafkaConsumer:
     async def seek(self, partition: TopicPartition, offset: int) -> None:
         client = self._require_client()
         validation.check_offset(partition, offset)
-        if partition not in self.assignment():
+        if partition not in self._membership.owned or not self._membership.is_prepared:  # a listener may seek, too
             raise connection.fenced_error(partition)
         self._buffer.drop(partition)
         self._epochs.unconfirmed.add(partition)

@@ -106,7 +106,8 @@ async def check_group(admin: TopicAdmin, group: str, topics: Collection[str], me
         raise GroupConflictError(
             f"expected the group {group!r} to be new or to have offsets of {_format_names(own_topics)}, found only "
             f"offsets of {_format_names(committed_topics)}, so it may belong to another program. "
-            f"{error_codes.FOREIGN_GROUP}. If this function has read those topics before, delete their offsets: "
+            f"{error_codes.FOREIGN_GROUP}. If this function has read those topics before, delete their offsets, after "
+            "running a version that reads the old and the new topics if it has tables: "
             f"`kafka-consumer-groups.sh --bootstrap-server {admin.connector.bootstrap} --delete-offsets "
             f"--group {group} {' '.join(f'--topic {topic}' for topic in sorted(committed_topics))}`"
         )
