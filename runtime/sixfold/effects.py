@@ -188,15 +188,15 @@ class Effects(msgspec.Struct, eq=False):
     def _encode(
         self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
     ) -> NewRecord:
-        attributes, process = self.attributes, self.process
+        attributes, process, event_id = self.attributes, self.process, self.event_id
         output_attributes = cloudevents.Attributes(
             id=self._derive_id(index),
             type=event.__event__.type,
             source=f"/functions/{self.function.name}",
             time_ms=time_us // 1000,
             microsecond=time_us % 1000,
-            correlation_id=attributes.correlation_id or self.event_id,
-            causation_id=self.event_id,
+            correlation_id=attributes.correlation_id or event_id,
+            causation_id=event_id,
             traceparent=attributes.traceparent,
         )
         if process.tracing is not None:

@@ -80,7 +80,7 @@ class EventDecoder:
         name = get_event_type(record) if record.headers else self._single_type_by_topic.get(record.topic)
         name = name or self._infer_type(record, value)
         codec = self._codecs.get(name)
-        if codec is not None and value.startswith(codec.prefix) and _STRUCTURED_MARK not in value:
+        if codec is not None and value.startswith(codec.prefix) and value.find(_STRUCTURED_MARK) < 0:
             return codec.decode_current(value)  # same result as `decode_as`, but faster
         cls = self._classes.get(name)
         if cls is not None:
@@ -122,13 +122,13 @@ class EventDecoder:
         """The event type of a record without the header `ce_type`; empty if it is unknown. Raises DecodeError."""
         if record.headers and (event := cloudevents.parse_structured(value, record.headers)) is not None:
             return event.type.encode()
+        if record.topic in self._single_type_by_topic:
+            return self._single_type_by_topic[record.topic]
         if record.headers and (hinted := self._get_hinted_type(record)):
             return hinted
         types = self._topics.get(record.topic)
         if not types:
             return self._only_type
-        if len(types) == 1:
-            return self._single_type_by_topic[record.topic]
         if value[:1] == b"{":
             return b""
         classes = {**self._registry.classes, **{cls.__event__.type: cls for cls in self._function.on}}
