@@ -126,6 +126,7 @@ def list_row_changes() -> dict[str, tuple[Any, Any, Any, str]]:
     nested = define("Outer", inner=define("Inner", cents=(int, 0)))
     partial = [create_dict("Line", {name: int}, total=False) for name in ("cents", "amount")]
     moment = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
+    hours = datetime.timedelta(hours=2)
     return {
         "enum extended": (state, state.PAID, create_enum("Status", "NEW PAID SENT"), ""),
         "enum renumbered": (state, state.PAID, create_enum("Status", "PAID NEW"), "PAID in row is stored as number 2"),
@@ -135,6 +136,9 @@ def list_row_changes() -> dict[str, tuple[Any, Any, Any, str]]:
         "field moved": (outer, msgspec.convert({"cents": 5, "inner": {}}, outer), nested, "would lose its value"),
         "field removed": (noted, noted(note="a"), account, ""),
         "omitted default": (account, account(), define("A", sparse, cents=(int, 100)), "a missing row.cents"),
+        "default now stored": (account, account(), define("A", cents=(int, 100)), "a missing row.cents"),
+        "keys merged": (wrap(dict[str, int]), {"value": {"07": 1, "7": 2}}, wrap(dict[int, int]), "'07' would be lost"),
+        "duration": (define("Row", value=type(hours)), {"value": hours}, wrap(type(hours)), ""),
         "tag removed": (opened | closed, closed(), define("Open", cents=(int, 0)), "is stored as a tag"),
         "model shadowed": (wrap(card), {"value": card()}, wrap(refund | card), "is stored as choice 0"),
         "text to number": (wrap(str), {"value": "007"}, wrap(int), "'007' would be read as 7"),

@@ -160,10 +160,10 @@ def _replace_copied_attributes(record: Record, copied_id: bytes, *, has_same_val
 
 
 def _remove_copied_type(record: Record) -> list[Header]:
-    """Returns the headers of a record with another producer's id. If that has only appended its id, the type is a hint."""
+    """Returns the headers of a record with another id. If a program has set or removed only the id, the type is a hint."""
     names = [name for name, _ in record.headers]
     appended = names[names.index(HEADER) :]
-    is_copied = "ce_id" in appended and "ce_type" not in appended
+    is_copied = "ce_type" not in appended and ("ce_id" in appended or "ce_id" not in names)
     return [(TYPE_HINT_HEADER if is_copied and name == "ce_type" else name, value) for name, value in record.headers]
 
 

@@ -33,6 +33,8 @@ class RowType(msgspec.Struct, frozen=True, kw_only=True):
     """The paths of the fields that are stored by name. That of a dict ends with `*`."""
     conventions: dict[str, str] = {}
     """What a row does not say about a part, by its path: for example, which field of a tuple is the first."""
+    defaults: dict[str, str] = {}
+    """How it reads the fields that an earlier type has omitted. The keys are those of its `conventions`."""
 
 
 class _Part(NamedTuple):
@@ -40,6 +42,7 @@ class _Part(NamedTuple):
     description: str = ""
     is_field: bool = False
     convention: str = ""
+    default: str = ""
 
 
 def describe(value_type: Any) -> RowType:
@@ -49,12 +52,13 @@ def describe(value_type: Any) -> RowType:
         digest=hashlib.blake2s(repr(parts).encode(), digest_size=8).hexdigest(),
         fields=tuple(sorted({part.path for part in parts if part.is_field})),
         conventions={part.path: part.convention for part in parts if part.convention},
+        defaults={part.path: part.default for part in parts if part.default},
     )
 
 
 def find_changed_convention(stored: RowType, declared: RowType) -> str:
     """Describes a part to which `declared` gives another meaning than `stored`; empty if there is none."""
-    for path, convention in declared.conventions.items():
+    for path, convention in (declared.defaults | declared.conventions).items():
         if stored.conventions.get(path, convention) != convention:
             return (
                 f"{path} is stored as {stored.conventions[path]}, but is now {convention}, so rows would get other values. "
@@ -102,6 +106,8 @@ class RowCheck:
 
     def _check_dropped(self, name: str) -> None:
         """A field may be removed, unless another is added. One that an earlier version has removed does not count."""
+        if _ANY_FIELD in self._old_names and name not in self._old_names and not name.isidentifier():
+            raise row_codec.RowTypeError(f"the stored key {reprlib.repr(name)} would be lost. {_ADVICE}")
         if self._added and not self._old_names.isdisjoint((name, _ANY_FIELD)):
             raise row_codec.RowTypeError(
                 f"the stored value has the field {name}, which the type lacks, and the type has the new field "
@@ -110,13 +116,13 @@ class RowCheck:
 
 
 def _is_same_scalar(stored: Any, read: Any) -> bool:
-    """A `Decimal` is stored as text, and pydantic also stores times and bytes as text."""
+    """A `Decimal` is stored as text, and pydantic also stores times and bytes as text, in its own spelling."""
     if stored == read or str(stored) == str(read):
         return True
     text, other = (stored, read) if isinstance(stored, str) else (read, stored)
-    with contextlib.suppress(TypeError, ValueError):
-        if isinstance(other, datetime.datetime):
-            return datetime.datetime.fromisoformat(text) == other
+    for kind in (datetime.datetime, datetime.timedelta):
+        with contextlib.suppress(msgspec.ValidationError):
+            return msgspec.convert(text, kind) == msgspec.convert(other, kind)
     return isinstance(text, str) and other == text.encode()
 
 
@@ -144,14 +150,14 @@ def _walk_union(members: tuple[Any, ...], path: str, ancestors: tuple[Any, ...])
         yield from _walk(member, path, ancestors)
     if sum(_get_tag(member) is not None for member in members) > 1:
         yield _Part(f"the class of {path}", convention="a tag")
-    for index, member in enumerate(filter(models.is_pydantic, members)):  # pydantic takes the first that fits
+    for index, member in enumerate(filter(_is_chosen_by_order, members)):
         yield _Part(f"{member.__name__} in {path}", convention=f"choice {index}")
 
 
 def _walk_members(cls: Any, path: str) -> Iterator[_Part]:
     for member in cls:
-        convention = f"number {member.value}" if isinstance(member.value, int) else ""
-        yield _Part(f"{member.name} in {path}", repr(member.value), convention=convention)
+        convention = f"number {member.value}" if isinstance(member.value, int) else repr(member.value)
+        yield _Part(f"{member.name} in {path}", convention=convention)
 
 
 def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
@@ -159,9 +165,10 @@ def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_P
     is_tuple = issubclass(cls, tuple) or bool(config and config.array_like)
     if cls in (Any, object) or (issubclass(cls, Mapping) and not fields):
         yield _Part(f"{path}.{_ANY_FIELD}", is_field=True)
-    elif models.is_pydantic(cls):
+    elif _is_chosen_by_order(cls):
         yield _Part(f"{cls.__name__} in {path}", convention="choice 0")
     if _get_tag(cls) is not None:
+        yield _Part(f"the tag of {cls.__name__} in {path}", convention=repr(_get_tag(cls)))
         path = f"{path}.{_get_tag(cls)}"
     elif fields:
         yield _Part(f"the class of {path}", convention="the only one")
@@ -171,16 +178,27 @@ def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_P
         convention = f"number {index}" if is_tuple else ""
         yield _Part(field_path, str(field.get_default is None), is_field=not is_tuple, convention=convention)
         yield from _walk(field.type, field_path, ancestors)
-    for name, default in _list_omitted_defaults(cls).items():
-        yield _Part(f"a missing {path}.{name}", convention=repr(default))
+    if config is not None:
+        yield from _walk_struct(cls, path, omits_defaults=config.omit_defaults)
 
 
-def _list_omitted_defaults(cls: Any) -> dict[str, Any]:
-    """Returns the constant defaults that a struct does not store. The result of a factory may differ each time."""
-    if not isinstance(cls, msgspec.StructMeta) or not cls.__struct_config__.omit_defaults:
-        return {}
-    fields = msgspec.structs.fields(cls)
-    return {field.encode_name: field.default for field in fields if field.default is not msgspec.NODEFAULT}
+def _walk_struct(cls: Any, path: str, *, omits_defaults: bool) -> Iterator[_Part]:
+    for field in msgspec.structs.fields(cls):
+        if not cls.__struct_config__.array_like:
+            yield _Part(f"the name of {path}.{field.name}", convention=repr(field.encode_name))
+        if not field.required:
+            default = "the result of a factory" if field.default is msgspec.NODEFAULT else repr(field.default)
+            default = _ADDRESS.sub("", default)
+            yield _Part(
+                f"a missing {path}.{field.encode_name}", convention=default if omits_defaults else "", default=default
+            )
+
+
+def _is_chosen_by_order(cls: Any) -> bool:
+    """pydantic takes the first model of a union that fits. A field with a `Literal` tells the models apart."""
+    if not models.is_pydantic(cls):
+        return False
+    return all(typing.get_origin(field.type) is not typing.Literal for field in models.list_fields(cls))
 
 
 def _get_tag(cls: Any) -> Any:
