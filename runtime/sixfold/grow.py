@@ -17,9 +17,9 @@ from sixfold.bus import offset_metadata, reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
-from sixfold.state import changes, declarations
+from sixfold.state import declarations
 from sixfold.waits import Wait
-from sixfold.worker import progress, takeover
+from sixfold.worker import changes, progress, takeover
 from sixfold.worker.origins import find_writers
 from sixfold_events import Event
 

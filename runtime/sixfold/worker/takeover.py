@@ -15,8 +15,8 @@ from sixfold.bus.base import Consumer, FencedError, TopicPartition
 from sixfold.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
-from sixfold.state.changes import TableCheck
 from sixfold.worker import progress
+from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
 

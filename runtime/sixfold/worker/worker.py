@@ -35,11 +35,11 @@ from sixfold.bus.base import (
 from sixfold.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.pause import PausedError, PauseReader
 from sixfold.process import Process
-from sixfold.state import changes
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters
+from sixfold.worker import changes
 from sixfold.worker.committer import Committer
 from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.dispatcher import Dispatcher

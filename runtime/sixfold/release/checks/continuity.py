@@ -15,10 +15,11 @@ from sixfold.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import Layout, Manifest, Report
-from sixfold.state import changes, declarations
-from sixfold.state.changes import format_count
+from sixfold.state import declarations
 from sixfold.state.declarations import NAMED_TIMERS, PLAIN_TABLE, Input
 from sixfold.state.queries import CommittedRows
+from sixfold.worker import changes
+from sixfold.worker.changes import format_count
 from sixfold.workflows import inbox
 from sixfold.workflows.functions import WorkflowFunction
 
