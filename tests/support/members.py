@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import structlog
-from aiokafka.client import AIOKafkaClient
 from aiokafka.protocol.produce import ProduceRequest
 from tests.support import buses, waiting
 
@@ -145,16 +144,15 @@ class _Operations:
 
     async def stop_at_next_row(self) -> None:
         """Stop this process (SIGSTOP) just before its next row is sent to the broker."""
-        send = AIOKafkaClient.send
+        build = ProduceRequest.build  # called after the last check of ownership
 
-        def stopping(client: Any, node: int, request: Any, **options: Any) -> Any:
-            topics = request._topics if isinstance(request, ProduceRequest) else ()
-            if any(topic.endswith(changelog_topics.SUFFIX) for topic, _ in topics):
-                AIOKafkaClient.send = send
+        def stopping(request: Any, struct_class: Any) -> Any:
+            if any(topic.endswith(changelog_topics.SUFFIX) for topic, _ in request._topics):
+                ProduceRequest.build = build
                 os.kill(os.getpid(), signal.SIGSTOP)
-            return send(client, node, request, **options)
+            return build(request, struct_class)
 
-        AIOKafkaClient.send = stopping
+        ProduceRequest.build = stopping
 
     async def own_bytes(self) -> int:
         text = await asyncio.to_thread(Path("/proc/self/status").read_text)
