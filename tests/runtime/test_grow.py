@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import functools
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +13,7 @@ from typing import Any
 import msgspec
 import pytest
 from tests.runtime.test_pause import BOTH_BUSES, SETTINGS
-from tests.support import buses, naming
+from tests.support import buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms
 
 from sixfold import Context, Event, Retry, errors, function, grow
@@ -119,6 +121,33 @@ async def test_state_is_kept_after_partitions_were_added(
         assert shop.numbers == {name: list(range(6)) for name in SHOPS}
         with pytest.raises(errors.UsageError, match="a rewind cannot build its tables again"):
             await grow.check_rebuild(bus, after)
+
+
+@pytest.mark.parametrize("step", ["delete_topic", "create_topics", "commit"])
+async def test_a_growth_that_ends_after_any_step_is_repeated(step: str, tmp_path: Path, names: naming.Names) -> None:
+    async def call_and_fail(call: Any, *arguments: Any, **options: Any) -> None:
+        await call(*arguments, **options)
+        raise errors.SixfoldError("killed")
+
+    async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
+        shop = Shop(bus, names, tmp_path)
+        after = shop.declare(key_by={shop.sale: "shop"}, delay_s=0.01)
+        await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
+        await shop.publish(0, 2)
+        async with shop.run(shop.declare()):
+            await eventually(lambda: len(shop.numbers) == len(SHOPS), "the first sales are handled")
+        await bus.alter_topic(TopicSpec(name=shop.topic, partitions=3))
+        await shop.publish(1, 3)
+        await runner.create_topics(bus, [after])  # with three partitions
+        failing: Any = wrapped.WrappedBus(bus, commit=call_and_fail)
+        if step != "commit":
+            setattr(failing, step, functools.partial(call_and_fail, getattr(bus, step)))
+        with pytest.raises(errors.SixfoldError, match="killed"):
+            await grow.keep_state(dataclasses.replace(shop.create_process(after), bus=failing), after)
+        await grow.keep_state(shop.create_process(after), after)
+        async with shop.run(after):
+            await eventually(lambda: all(1 in shop.numbers[name] for name in SHOPS), "the later sales are handled")
+        assert shop.numbers == {name: [0, 1] for name in SHOPS}
 
 
 async def test_a_dead_letter_from_before_the_growth_is_redriven(tmp_path: Path, names: naming.Names) -> None:

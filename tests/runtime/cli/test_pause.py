@@ -1,13 +1,15 @@
-"""`sixfold pause`, `resume` and `rewind`."""
+"""`sixfold pause`, `resume`, `rewind` and `grow`."""
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
-from tests.runtime.cli.commands import ORDER, Sixfold, read_until, running
+from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until, running
 from tests.support.waiting import eventually_sync
 
 from sixfold.aws_lambda.api import MAPPINGS
-from sixfold.bus import TopicSpec
+from sixfold.bus import TopicSpec, open_bus
 from sixfold.clock import SystemClock
 from sixfold.publisher import create_record
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
@@ -59,3 +61,18 @@ def test_services_need_force_and_mappings_have_their_own_switch(sixfold: Sixfold
         assert "--uuid u-1 --no-enabled" in " ".join(sixfold.run_failing(*command, code=2).split())
     assert len(sixfold.json("rewind", "g", "--to", "earliest", "--dry-run")["moves"]) == 6
     assert "--force" in sixfold.run_failing("rewind", "pipeline.source", "--to", "earliest", code=2)
+
+
+def test_grow_names_the_key_by_that_a_function_needs(sixfold: Sixfold, app: list[str]) -> None:
+    async def create_table() -> None:
+        async with open_bus("embedded:", data_dir=sixfold.data_dir) as bus:
+            await bus.create_tables("accept", ["totals"], 2)
+
+    sixfold.rewrite(ORDERS.replace("on=OrderPlaced,", 'on=OrderPlaced, tables="totals",'))
+    sixfold.create_topics(TopicSpec(name="order.placed", partitions=3))
+    grow = [*app, "grow", "accept"]
+    assert "expected --keep-state" in sixfold.run_failing(*grow, code=2)
+    assert "has no tables or named timers" in sixfold.run_failing(*grow, "--keep-state", code=2)
+    asyncio.run(create_table())
+    assert 'key_by={OrderPlaced: "order_id"}' in sixfold.run_ok(*grow, "--keep-state")
+    assert sixfold.json(*grow, "--keep-state")["partitions"] == 2
