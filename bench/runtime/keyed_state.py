@@ -15,6 +15,7 @@ from bench.runtime.lab import Lab
 from bench.runtime.outcome import Outcome
 from sixfold import Publisher, row_codec
 from sixfold.bus import TopicSpec
+from sixfold.state.rows import INDEX_START
 
 RESULT = "keyed_state_io_vs_partition"
 RECORDS = {"state_by_key": 60_000, "state_by_partition": 1_200}
@@ -79,7 +80,7 @@ async def _check_totals(lab: Lab, work: Job) -> None:
     codec = row_codec.get_codec(int)
     totals = {}
     for partition in range(load.PARTITIONS):
-        for key, row in await lab.bus.read_rows(work.group, "totals", partition):
+        for key, row in await lab.bus.read_rows(work.group, "totals", partition, end=INDEX_START):
             totals[key.decode()] = codec.decode(row)
     wrong = [sensor for sensor, total in expected.items() if totals.get(sensor) != total]
     if wrong:

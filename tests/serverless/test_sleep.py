@@ -27,7 +27,7 @@ from sixfold.functions import AnyFunction
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.state import timer_store
+from sixfold.state import rows, timer_store
 from sixfold.testing import simulation
 from sixfold.topology import Topology
 from sixfold.worker import runner, settings
@@ -411,7 +411,8 @@ def test_sleeping_functions_finish_each_job_once_and_on_time(simulate: Callable[
         for name, (due_s, latest_s) in system.expected_s.items():
             assert len(system.finished_s[name]) == 1, name
             assert due_s - 0.01 <= system.finished_s[name][0] <= latest_s, name
-        assert not [row for number in range(6) for row in await system.bus.read_rows("cache", "rows", number)]
+        for number in range(6):
+            assert not await system.bus.read_rows("cache", "rows", number, end=rows.DECLARATION_KEY)
 
     simulate(scenario, seed)
 
