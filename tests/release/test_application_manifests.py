@@ -39,6 +39,13 @@ LIVE, READY = (CONTAINER[f"{kind}Probe"]["httpGet"]["path"] for kind in ("livene
 METRICS = POD["metadata"]["annotations"]["prometheus.io/path"]
 IMAGE = (DIRECTORY / "Containerfile").read_text()
 KEDA = "github.com/kedacore/keda/v2@v2.21.2"
+LEADERLESS_ERRORS = (
+    "NOT_COORDINATOR",
+    "COORDINATOR_NOT_AVAILABLE",
+    "COORDINATOR_LOAD_IN_PROGRESS",
+    "NOT_LEADER_FOR_PARTITION",
+    "LEADER_NOT_AVAILABLE",
+)
 TOKEN = secrets.token_hex(32)
 # What Kubernetes sets for Services named sixfold, sixfold-kafka and sixfold-registry.
 SERVICE_LINKS = {
@@ -115,6 +122,19 @@ class Node:
 
     def compute_lags(self) -> list[int]:
         """Returns the lag of each trigger as KEDA's Kafka scaler computes it, with another client than Sixfold's."""
+        return waiting.eventually_sync(self._poll_lags, "the brokers lead the partitions and coordinate the groups")
+
+    def _poll_lags(self) -> list[int]:
+        """Returns no lags while a new topic, or that of the offsets, has no leader. KEDA asks again then, too."""
+        try:
+            return self._read_lags()
+        except confluent_kafka.KafkaException as exception:
+            [error] = exception.args
+            if error.name() not in LEADERLESS_ERRORS:
+                raise
+            return []
+
+    def _read_lags(self) -> list[int]:
         lags = []
         for trigger in OBJECTS["ScaledObject"]["spec"]["triggers"]:
             metadata = trigger["metadata"]
