@@ -6,6 +6,7 @@ import math
 from pathlib import Path
 
 import msgspec
+import structlog
 from tests.support import naming
 
 from sixfold import App, Context, Event, function
@@ -133,3 +134,22 @@ async def test_views_read_added_partitions_and_apply_a_moved_key_in_order(
         assert counts == list(range(7))
     finally:
         await process.resources.close()
+
+
+async def test_a_deletion_that_compaction_would_undo_is_reported() -> None:
+    class DeletablePrices(Prices):
+        def delete(self, key: str) -> None:
+            self.cents.clear()
+
+    spec = TopicSpec(name="views.keyed", partitions=2, cleanup=Cleanup.COMPACT)
+    async with Harness(events=[KeyedPriceSet], topics=[spec]) as harness:
+        for key, deleted_in in {"moved": [1], "both": [1, 0], "same": [0]}.items():
+            record = create_record(KeyedPriceSet(item=key, cents=1), source="/test", clock=harness.clock)
+            await harness.bus.publish([msgspec.structs.replace(record, partition=0)])
+            await harness.advance(1)
+            await harness.bus.publish([NewRecord(spec.name, None, key.encode(), partition=n) for n in deleted_in])
+        with structlog.testing.capture_logs() as lines:
+            await harness.process.view(spec.name, DeletablePrices)
+            await harness.process.view(spec.name, DeletablePrices)
+    reports = [(line["key"], line["partitions"]) for line in lines if line.get("action") == "view.partial_deletion"]
+    assert reports == [("moved", [0])]

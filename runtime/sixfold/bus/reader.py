@@ -220,6 +220,43 @@ async def _decode(registry: TypeRegistry, record: Record, look_up: SchemaLookup 
     return binding.decode(registry, record)
 
 
+class _DeletionCheck:
+    """Reports keys whose tombstone is in another partition than their value, as after partitions were added.
+
+    Compaction works on one partition. It removes such a tombstone and keeps the value, so the key returns to the topic.
+    """
+
+    def __init__(self, topic: str) -> None:
+        self._topic = topic
+        self._partitions: dict[bytes, tuple[int, ...]] = {}
+        """For each key, the partitions in which its last record has a value."""
+        self._deleted_keys: set[bytes] = set()
+
+    def add(self, record: Record) -> None:
+        if record.key is None:
+            return
+        others = tuple(number for number in self._partitions.pop(record.key, ()) if number != record.partition)
+        self._deleted_keys.discard(record.key)
+        if record.value is not None:
+            self._partitions[record.key] = (*others, record.partition)
+        elif others:
+            self._partitions[record.key] = others
+            self._deleted_keys.add(record.key)
+
+    def report(self) -> None:
+        """Logs the incomplete deletions since the last call."""
+        for key in sorted(self._deleted_keys):
+            structlog.get_logger().error(
+                "a deleted key has a value in other partitions, and returns when compaction removes its tombstone; "
+                "publish a tombstone to these partitions too",
+                action="view.partial_deletion",
+                topic=self._topic,
+                key=key[:100].decode(errors="replace"),
+                partitions=sorted(self._partitions[key]),
+            )
+        self._deleted_keys.clear()
+
+
 class TopicView:
     """Passes every event of `topic` to `apply` once.
 
@@ -249,6 +286,7 @@ class TopicView:
         self.has_lost_records = False
         """Whether the topic has lost events that were applied. A state that must equal the topic needs a new view."""
         self._on_tombstone = on_tombstone
+        self._deletion_check = _DeletionCheck(topic)
         self._look_up = look_up
         self._topic = topic
         self._bus = bus
@@ -283,6 +321,7 @@ class TopicView:
                 if await consumer.pop_truncations():
                     self.has_lost_records = True
             await self._merger.read(self._consumers, ends, self._stalled_s)
+            self._deletion_check.report()
             self._updated_s = started_s
 
     async def _list_added_partitions(self) -> list[TopicPartition]:
@@ -298,7 +337,10 @@ class TopicView:
             self.invalid_offsets.pop(record.key, None)
         else:
             self.invalid_offsets[record.key] = record.offset
-        if record.value is None and record.key is not None and self._on_tombstone:
+        if self._on_tombstone is None:
+            return
+        self._deletion_check.add(record)
+        if record.value is None and record.key is not None:
             self._on_tombstone(record.key.decode(errors="surrogateescape"))
 
     async def close(self) -> None:
