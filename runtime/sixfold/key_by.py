@@ -67,8 +67,9 @@ def _create_companion(target: AnyFunction) -> KeyByFunction:
         retry=Retry(age_max_s=target.retry.age_max_s),
         tombstones=target.tombstones,
         on_failure=target.on_failure,
-        # Tables must not count a copy twice. Its id would reveal it only for `dedupe_s`, and not with each delivery.
-        delivery="exactly-once" if target.tables or target.delivery == "exactly-once" else "at-least-once",
+        # No table may count a copy twice, not even one that a later version adds. The id would reveal a second copy
+        # only for `dedupe_s`, and not with each delivery.
+        delivery="exactly-once",
         summary=f"Copies events to {target.by_key_topic}, under the keys that {target.name} needs.",
     )
 

@@ -13,15 +13,16 @@ from typing import Any, NamedTuple, TypedDict
 import msgspec
 import pydantic
 import pytest
+import structlog
 from tests.runtime.sample_events import Bill
 
 from sixfold import Context, Event, Tumbling, function
-from sixfold.bus.base import GroupConflictError, TopicPartition, TopicSpec
+from sixfold.bus.base import GroupConflictError, NewRecord, TopicPartition, TopicSpec
 from sixfold.errors import DeclarationError
 from sixfold.functions import AnyFunction, FunctionDefinitionError
 from sixfold.row_codec import RowTypeError
 from sixfold.state import row_types
-from sixfold.testing import Harness
+from sixfold.testing import Faults, Harness
 from sixfold_events import models
 
 pytestmark = pytest.mark.integrity
@@ -210,6 +211,52 @@ async def test_a_type_moves_to_another_topic_only_after_its_last_event(tmp_path:
         await run(declare(on=define_sale(topic="moved")), tmp_path)
     await run(declare(), tmp_path)
     await run(declare(on=define_sale(topic="moved")), tmp_path)
+
+
+async def test_a_type_leaves_key_by_only_after_its_last_copy(tmp_path: Path) -> None:
+    refund = define_sale(topic="refunds", event_type="refund")
+    both = declare(on=[Sale, refund], key_by={Sale: "store", refund: "store"})
+    sales_only = declare(key_by={Sale: "store"})
+    copy = NewRecord(both.by_key_topic, b"{}", b"a", [("ce_type", b"refund")])
+    await run(both, tmp_path)
+    async with Harness(data_dir=tmp_path) as harness:
+        await harness.bus.publish([copy])
+    with pytest.raises(DeclarationError, match=r"no longer consumes refund, .*sixfold pause keep\.key-by"):
+        await run(sales_only, tmp_path)
+    await run(both, tmp_path)
+    async with Harness(sales_only, topics=[TopicSpec(name="sales", partitions=1)], data_dir=tmp_path) as harness:
+        await harness.until_idle()
+        await harness.bus.publish([copy])  # by a process of the previous version that still runs
+        await harness.until_idle()
+        [letter] = await harness.dead_letters(sales_only)
+        assert "a copy of refund" in letter.error_message
+
+
+async def test_a_crash_leaves_no_second_copy_that_a_later_table_would_count() -> None:
+    @function(key_by={Sale: "store"})
+    async def relay(sale: Sale, ctx: Context) -> None:  # type: ignore[valid-type]
+        pass
+
+    async with Harness(relay, faults=Faults(seed=1, crash_after_outputs=0.5)) as harness:
+        await harness.publish(*(Sale(store=str(number)) for number in range(10)))
+        await harness.until_idle()
+        assert len(await harness.records(relay.by_key_topic)) == 10
+
+
+async def test_removed_windows_are_reported(tmp_path: Path) -> None:
+    def declare_windows(name: str) -> AnyFunction:
+        sums = Tumbling(name=name, size_s=10**9, initial=0, add=lambda total, value: total + value)
+
+        async def keep(sale: Any, ctx: Context) -> None:
+            await ctx.window(sums).add(sale.shop, ctx.record.timestamp_ms, 1)
+
+        return function(on=Sale, windows=sums)(keep)
+
+    with structlog.testing.capture_logs() as lines:
+        for name in ("sums", "sums", "totals", "totals"):
+            await run(declare_windows(name), tmp_path)
+        await run(declare(), tmp_path)
+    assert [line["windows"] for line in lines if line.get("action") == "windows.removed"] == ["sums", "totals"]
 
 
 async def test_progress_of_a_newer_version_stops_the_function(tmp_path: Path) -> None:

@@ -117,7 +117,7 @@ async def has_rows(table_reader: TableReader, table: str, number: int, kind: str
 
 
 async def check_key_by(process: Process, function: AnyFunction) -> None:
-    """Raises IncompatibleChangeError if a type has got or lost `key_by=`, or has another key there.
+    """Raises IncompatibleChangeError if a type has got or lost `key_by=`, has another key there, or leaves copies.
 
     `function` may also be a `NAME.key-by`. Both check it, so that no event is copied for a function that is rejected.
     """
@@ -131,6 +131,8 @@ async def check_key_by(process: Process, function: AnyFunction) -> None:
     for item in declarations.list_inputs(target):
         if problem := await (check.find_copied_problem(item) if item.is_copied else check.find_direct_problem(item)):
             raise IncompatibleChangeError(f"{target.name}: {problem}")
+    if problem := await check.find_unhandled_copies():
+        raise IncompatibleChangeError(f"{target.name}: {problem}")
 
 
 class _KeyByCheck:
@@ -170,6 +172,26 @@ class _KeyByCheck:
             return ""
         return f"the key of {item.type} is now {item.key}, but the state is stored by another key; {_NEW_NAME}"
 
+    async def find_unhandled_copies(self) -> str:
+        """Describes waiting copies of a type that the function no longer consumes. All types share their offsets."""
+        function = self._function
+        stored_types = {type_hash for text in self._metadata.values() for type_hash in declarations.decode_keys(text)}
+        removed_types = stored_types - {declarations.hash_text(cls.__event__.type) for cls in function.key_by}
+        if not function.key_by or not removed_types:
+            return ""
+        async with self._bus.assign(self._by_key_partitions) as consumer:
+            for partition, start in (
+                await find_starts(self._bus, function.name, function.by_key_topic, EARLIEST)
+            ).items():
+                await consumer.seek(partition, start)
+            async with contextlib.aclosing(reader.read_to_end(consumer, self._copy_ends)) as pages:
+                async for page in pages:
+                    types = {dict(record.headers).get("ce_type") or b"" for record in page}
+                    for name in sorted(name.decode(errors="replace") for name in types):
+                        if declarations.hash_text(name) in removed_types:
+                            return _explain_unhandled_copies(function, name)
+        return ""
+
     async def _was_handled_directly(self, item: Input) -> bool:
         handled = {tp: offset for tp, offset in self._handled.items() if tp.topic == item.topic and offset}
         if item.topic in self._direct_topics:  # both groups read it, so its offsets do not tell
@@ -200,6 +222,13 @@ class _KeyByCheck:
                 if stored is not None and await has_rows(table_reader, table, number, stored.kind):
                     used.append(stored)
         return used
+
+
+def _explain_unhandled_copies(function: AnyFunction, event_type: str) -> str:
+    return (
+        f"it no longer consumes {event_type}, and would skip the copies that wait in {function.by_key_topic}; run "
+        f"`sixfold pause {function.name}{key_by.SUFFIX}`, let the previous version handle them, make the change, and resume"
+    )
 
 
 def _explain_new_group(item: Input) -> str:

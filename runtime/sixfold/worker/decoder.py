@@ -85,6 +85,7 @@ class EventDecoder:
         cls = self._classes.get(name)
         if cls is not None:
             return self._decode_or_skip(cls, record, value)
+        self._reject_copy(record, name)
         if name in self._known_types:
             return SkipReason.OTHER_TYPE
         if name and record.topic not in self._single_type_by_topic:
@@ -101,12 +102,21 @@ class EventDecoder:
         )
         raise DecodeError(f"{self._function.name}: expected an event of {expected} on {record.topic}, found {actual}")
 
+    def _reject_copy(self, record: Record, event_type: bytes) -> None:
+        """Raises DecodeError if another version has copied `record`. If that version returns, it cannot copy it again."""
+        if record.topic == self._function.by_key_topic:
+            raise DecodeError(
+                f"{self._function.name}: expected a type of key_by=, found a copy of "
+                f"{event_type.decode(errors='replace')}, which another version consumes; redrive it if that version returns"
+            )
+
     def _decode_tombstone(self, record: Record) -> Tombstone | SkipReason:
         if not self._function.tombstones or record.key is None:
             return SkipReason.TOMBSTONE
         if name := get_event_type(record) or self._get_hinted_type(record):
             cls = self._classes.get(name)
             if cls is None:
+                self._reject_copy(record, name)
                 return SkipReason.OTHER_TYPE if name in self._known_types else SkipReason.UNKNOWN_TYPE
         else:
             types = self._topics.get(record.topic) or ()

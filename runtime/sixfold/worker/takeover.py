@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 import msgspec
+import structlog
 
 from sixfold import key_by
 from sixfold.bus import offset_metadata
@@ -40,6 +41,8 @@ class Takeover:
         self.table_check = TableCheck(process, function, self._on_page)
         self._first_counts: dict[str, int] = {}
         """With `start="latest"`: the number of partitions that each topic had when the function first read it."""
+        self._known_windows = {spec.name for spec in function.windows}
+        """The windows that the function has, or whose removal was logged."""
         self.checked_pages = 0
         """Number of pages of rows that were checked. It shows the watchdog that a long check advances."""
 
@@ -75,14 +78,28 @@ class Takeover:
         function, states = self._function, {}
         has_floor = bool(function.tables) and self._process.topology.forwards_origin(function.name)
         texts = [await self._consumer.metadata(partition) for partition in partitions]
-        has_frontier = function.ordering == "time" or any(offset_metadata.decode_read(0, text) for text in texts)
+        has_frontier = function.ordering == "time" or any(map(_has_time_order, texts))
         for number in sorted({partition.partition for partition in partitions}):
             with contextlib.suppress(FencedError):
                 outdated = await self.table_check.check(self._consumer, number)
                 floor_row = await self._consumer.get_row(PROGRESS_TABLE, number, FLOOR_ROW) if has_floor else None
                 checkpoint = await read_checkpoint(self._consumer, number) if has_frontier else None
                 states[number] = StoredState(floor_row, checkpoint, outdated)
+        self._report_removed_windows(
+            {name for state in states.values() if state.checkpoint for name in state.checkpoint.windows}
+        )
         return states
+
+    def _report_removed_windows(self, stored_names: set[str]) -> None:
+        for name in sorted(stored_names - self._known_windows):
+            structlog.get_logger().warning(
+                "the previous version had windows that this one lacks; those that are open emit no result until you "
+                "declare them again",
+                action="windows.removed",
+                function=self._function.name,
+                windows=name,
+            )
+        self._known_windows |= stored_names
 
     async def read_metadata(
         self, bases: Mapping[TopicPartition, int], states: Mapping[int, StoredState]
@@ -121,6 +138,12 @@ class Takeover:
         if changed:
             with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                 await self._consumer.commit(offsets={tp: bases[tp] for tp in changed}, metadata=changed)
+
+
+def _has_time_order(metadata: str) -> bool:
+    """Whether time order has committed the offset with this metadata."""
+    prefixes = (offset_metadata.FRONTIER_PREFIX, offset_metadata.READ_PREFIX)
+    return any(offset_metadata.get_part(prefix, metadata) for prefix in prefixes)
 
 
 async def read_checkpoint(consumer: Consumer, number: int) -> Checkpoint | None:

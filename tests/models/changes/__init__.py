@@ -57,7 +57,7 @@ class Scenario:
 
         async def has_outputs() -> bool:
             handled = {number for number, _ in await self._read_outputs()}
-            return all(step.number in handled for step in self._steps if self._is_expected(step, last))
+            return all(step.number in handled for step in self._steps if step.topic in last.topics)
 
         await self._host.run_to_end(last, len(program.phases), has_outputs)
         outputs = await self._read_outputs()
@@ -67,15 +67,6 @@ class Scenario:
         if last.window_s is not None:
             self._compare_totals(await self._read_sums(last.window_s), outputs, last, "window_s")
         return Outcome(rejections[1:], outputs)
-
-    def _is_expected(self, step: Step, last: Version) -> bool:
-        """Copied types share one topic. So a version without one of them skips its waiting copies, as in any topic."""
-        is_skipped = any(
-            version.key_by and step.topic not in version.topics and step not in self._program.phases[-1].steps
-            for run, version in self._versions.items()
-            if 0 < run < max(self._versions) and step.topic in self._versions[0].topics
-        )
-        return step.topic in last.topics and not is_skipped
 
     async def _run_phase(self, run: int) -> str:
         """Returns why the version was rejected; empty if it has run."""
@@ -149,16 +140,14 @@ class Scenario:
         handlers: dict[int, list[Version]] = defaultdict(list)
         for number, run in outputs:
             handlers[number].append(self._versions[run])
-        has_repeated_copies = any(version.key_by and not version.has_tables for version in self._list_killed())
         assert len(dict(totals)) == len(totals), f"totals differ: a key has two rows in {totals}"
         for step in self._steps:
             counts = {key: count for key, total in totals if (count := total // BASE**step.number % BASE)}
             once = {getattr(step, last.key_by or "shop"): 1}
-            is_required = self._is_expected(step, last) and all(
+            is_required = step.topic in last.topics and all(
                 getattr(version, option) for version in handlers[step.number]
             )
             allowed: list[Any] = [once] if is_required else [once, {}]
-            allowed += [dict.fromkeys(once, 2)] if has_repeated_copies else []
             assert counts in allowed, f"totals differ: {step} is counted as {counts}; outputs: {outputs}"
 
 

@@ -72,6 +72,7 @@ def may_conflict(earlier: list[Version], version: Version) -> bool:
             None not in row_types and old.row_type != version.row_type and row_types not in WIDENED_ROW_TYPES,
             len({old.window_s, version.window_s} - {None}) == 2,
             set(old.topics).isdisjoint(version.topics),
+            version.key_by is not None and not set(old.topics) <= set(version.topics),
         ]
     return any(conflicts)
 

@@ -104,7 +104,9 @@ class TimeCoordinator:
     def add_partition(self, partition: TimeOrderedPartition, stored: Checkpoint | None, metadata: str) -> None:
         """Sets a newly assigned partition to the `stored` checkpoint of its number. Its time advances after `enable`."""
         state = partition.state
-        sequencer = state.progress if isinstance(state.progress, Sequencer) else Sequencer(state, self._count_straggler)
+        sequencer = state.progress
+        if not isinstance(sequencer, Sequencer):
+            sequencer = Sequencer(state, tuple(spec.name for spec in self._function.windows), self._count_straggler)
         checkpoint = sequencer.load(stored).get(partition.tp.topic, NO_CHECKPOINT)
         origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint, metadata)

@@ -32,6 +32,8 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
     frontier: bytes
     partitions: dict[str, PartitionCheckpoint]
     """By topic."""
+    windows: tuple[str, ...] = ()
+    """The names of the function's windows, so that a later version notices which ones it lacks."""
 
 
 class Round(NamedTuple):
@@ -44,7 +46,7 @@ class Round(NamedTuple):
 class Sequencer:
     """The waiting records of one partition number, and how far its time has advanced."""
 
-    def __init__(self, state: PartitionState, on_straggler: Callable[[Record], None]) -> None:
+    def __init__(self, state: PartitionState, windows: tuple[str, ...], on_straggler: Callable[[Record], None]) -> None:
         self.state = state
         self.partitions: dict[str, TimeOrderedPartition] = {}
         """By topic."""
@@ -65,6 +67,7 @@ class Sequencer:
         """Whether timers have published events to the function itself, and the end offsets were not read since."""
         self._unread_topics: dict[str, PartitionCheckpoint] = {}
         """Entries of the topics that the function no longer reads. A later version may read them again."""
+        self._windows = windows
         self._on_straggler = on_straggler
         self._straggler_numbers = itertools.count()
 
@@ -96,7 +99,8 @@ class Sequencer:
             return {}
         self.has_changed = False
         entries = {topic: partition.build_checkpoint() for topic, partition in self.partitions.items()}
-        return {CHECKPOINT_ROW: msgspec.msgpack.encode(Checkpoint(self.frontier, self._unread_topics | entries))}
+        checkpoint = Checkpoint(self.frontier, self._unread_topics | entries, self._windows)
+        return {CHECKPOINT_ROW: msgspec.msgpack.encode(checkpoint)}
 
     @property
     def is_accepting(self) -> bool:
