@@ -14,10 +14,12 @@ FIRST_FAILURES = {
     "key-by-unchecked": 0,
 }
 """The first seed that finds each planted fault. The numbers lose their meaning if the generator changes."""
+REGRESSIONS = (74, 483)
+"""A version leaves the waiting copies of a type, and a rejected version copies a new type."""
 
 
 @pytest.mark.integrity
-@pytest.mark.parametrize("seed", sorted({*range(4), *FIRST_FAILURES.values()}))
+@pytest.mark.parametrize("seed", sorted({*range(4), *FIRST_FAILURES.values(), *REGRESSIONS}))
 def test_a_changed_function_is_rejected_or_gives_the_totals_of_a_sequential_run(seed: int) -> None:
     runner.simulate("changes", seed)
 

@@ -133,6 +133,17 @@ async def check_key_by(process: Process, function: AnyFunction) -> None:
             raise IncompatibleChangeError(f"{target.name}: {problem}")
     if problem := await check.find_unhandled_copies():
         raise IncompatibleChangeError(f"{target.name}: {problem}")
+    if function is not target and check.has_new_type():  # the previous version could not handle its copies
+        await check_tables(process, target)
+
+
+async def check_tables(process: Process, function: AnyFunction) -> None:
+    """Checks all partitions of the function's tables from outside its group. Raises IncompatibleChangeError."""
+    bus = process.require_bus()
+    check, table_reader = TableCheck(process, function), CommittedRows(bus, function.name)
+    counts = [await bus.count_table_partitions(function.name, table) for table in check.encoded]
+    for number in range(max(counts, default=0)):
+        await check.check(table_reader, number)
 
 
 class _KeyByCheck:
@@ -158,6 +169,11 @@ class _KeyByCheck:
             return set()
         stored = (declarations.decode_keys(text) for tp, text in self._metadata.items() if tp.topic == item.topic)
         return {key for keys in stored if (key := keys.get(declarations.hash_text(item.type)))}
+
+    def has_new_type(self) -> bool:
+        """Whether an earlier version has handled events, and has not copied all types that this one copies."""
+        copied = [item for item in declarations.list_inputs(self._function) if item.is_copied]
+        return bool(self._handled or self._copied) and not all(map(self._get_stored_keys, copied))
 
     async def find_direct_problem(self, item: Input) -> str:
         return _explain_new_group(item) if self._get_stored_keys(item) else ""

@@ -56,7 +56,7 @@ class _Comparison:
         """Yields what would stop the function at its start, and what only the live version shows."""
         try:
             await changes.check_key_by(self._process, function)
-            await self._check_tables(function)
+            await changes.check_tables(self._process, function)
         except changes.IncompatibleChangeError as error:
             yield str(error).removeprefix(f"{function.name}: ")
             return
@@ -67,12 +67,6 @@ class _Comparison:
             problems = [await changes.find_skipped_events(self._bus, function, live.inputs)]
         for problem in filter(None, problems):
             yield problem
-
-    async def _check_tables(self, function: AnyFunction) -> None:
-        check, table_reader = changes.TableCheck(self._process, function), CommittedRows(self._bus, function.name)
-        counts = [await self._bus.count_table_partitions(function.name, table) for table in check.encoded]
-        for number in range(max(counts, default=0)):
-            await check.check(table_reader, number)
 
     async def _find_rename(self, function: AnyFunction, item: Input) -> str:
         starts = await changes.find_starts(
