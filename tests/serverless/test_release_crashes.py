@@ -61,6 +61,15 @@ def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
             shop.add(*KEYS)
             rounds += 1
 
+        def add_events_during_canary() -> bool:
+            """After a restart, the old version can handle the events of the canary's partition before the canary runs."""
+            nonlocal rounds
+            if shop.describe()["releases"][0]["state"] != "canary":
+                return True
+            shop.add(*KEYS)
+            rounds += 1
+            return False
+
         crash_in("released")
         shop.write("two")
         shop.release("--canary", "1h", "--no-wait")
@@ -73,6 +82,7 @@ def test_a_release_that_is_killed_in_each_state_ends_and_counts_each_event_once(
         shop.write("three", 'raise PermanentError("a defect")')
         shop.release("--canary", "1h", "--no-wait")
         crash_in("canary")
+        eventually_sync(add_events_during_canary, "the canary fails", every_s=1)
         crash_in("rolling_back", "rolled_back")
         eventually_sync(lambda: shop.describe()["releases"][0]["state"] == "rolled_back", "the release is undone")
 
