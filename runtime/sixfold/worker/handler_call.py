@@ -74,12 +74,22 @@ async def call_handler(event: Any, effects: Effects | BatchEffects, submit: Subm
 async def call_with_hooks(
     hooks: Sequence[Hook], call: Callable[[], Awaitable[Any]], event: Any, effects: Effects | BatchEffects
 ) -> Any:
-    """Awaits `call()` inside `hooks`, of which the first is the outermost. A hook cannot suppress an error."""
+    """Awaits `call()` and applies its result, both inside `hooks`. Returns a result that is no event, or None."""
     if not hooks:
         result = await call()
         return None if apply_result(effects, result) else result
+    call_and_apply = functools.partial(call_with_hooks, (), call, event, effects)
+    return await await_in_hooks(effects.function, hooks, event, create_context(effects), call_and_apply)
+
+
+async def await_in_hooks(
+    function: AnyFunction, hooks: Sequence[Hook], event: Any, ctx: object, call: Callable[[], Awaitable[Any]]
+) -> Any:
+    """Awaits `call()` inside `hooks`, of which the first is the outermost. A hook cannot suppress an error."""
+    if not hooks:
+        return await call()
     failures: list[BaseException] = []
-    manager = _create_manager(hooks[0], event, create_context(effects))
+    manager = _create_manager(hooks[0], event, ctx)
     try:
         async with contextlib.AsyncExitStack() as stack:
             if isinstance(manager, contextlib.AbstractAsyncContextManager):
@@ -87,12 +97,12 @@ async def call_with_hooks(
             else:
                 stack.enter_context(manager)
             try:
-                return await call_with_hooks(hooks[1:], call, event, effects)
+                return await await_in_hooks(function, hooks[1:], event, ctx, call)
             except BaseException as error:
                 failures.append(error)
                 raise
     except RuntimeError as error:
-        _check_yields(effects.function, hooks[0], error, failures)
+        _check_yields(function, hooks[0], error, failures)
         raise
     raise failures[0]  # the hook has suppressed it
 
@@ -100,22 +110,33 @@ async def call_with_hooks(
 def _call_plain(hooks: Sequence[Hook], event: Any, effects: Effects | BatchEffects, portal: Portal) -> Any:
     """Does the same as `call_with_hooks` for a plain handler, in its thread."""
     ctx = create_sync_context(effects, portal)
+    if hooks:
+        return call_in_hooks(
+            ctx.function, hooks, event, ctx, functools.partial(_call_plain, (), event, effects, portal)
+        )
+    result = ctx.function.handler(event, ctx)
+    if inspect.isawaitable(result) and not ctx.function.around:
+        return result  # for example of a lambda
+    portal.check_open()  # a hook must not commit the work of an attempt that has timed out
+    return None if apply_result(effects, result) else result
+
+
+def call_in_hooks(
+    function: AnyFunction, hooks: Sequence[Hook], event: Any, ctx: object, call: Callable[[], Any]
+) -> Any:
+    """Does the same as `await_in_hooks` for plain hooks and a plain `call`."""
     if not hooks:
-        result = ctx.function.handler(event, ctx)
-        if inspect.isawaitable(result) and not ctx.function.around:
-            return result  # for example of a lambda
-        portal.check_open()  # a hook must not commit the work of an attempt that has timed out
-        return None if apply_result(effects, result) else result
+        return call()
     failures: list[BaseException] = []
     try:
         with _create_manager(hooks[0], event, ctx):
             try:
-                return _call_plain(hooks[1:], event, effects, portal)
+                return call_in_hooks(function, hooks[1:], event, ctx, call)
             except BaseException as error:
                 failures.append(error)
                 raise
     except RuntimeError as error:
-        _check_yields(ctx.function, hooks[0], error, failures)
+        _check_yields(function, hooks[0], error, failures)
         raise
     raise failures[0]  # the hook has suppressed it
 
