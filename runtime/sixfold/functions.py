@@ -331,6 +331,31 @@ class Function(Generic[P, R]):
         return self.handler.__module__
 
     @property
+    def calls_user_code(self) -> bool:
+        """Whether the resources and hooks of its app apply to it. A Lambda handler has no context for them."""
+        return bool(self.on)
+
+    @property
+    def has_plain_code(self) -> bool:
+        """Whether its plain hooks run in a thread."""
+        return not is_async(self.handler) and not self.cpu_bound
+
+    @property
+    def filtered_classes(self) -> tuple[type[Event], ...]:
+        """The types to which `filter` applies."""
+        return tuple(cls for cls in self.on if cls is not ScheduleFired)
+
+    @property
+    def guarded_topics(self) -> tuple[str, ...]:
+        """Topics that must be empty when the function first reads them, because the user has not set `start=`."""
+        return ()
+
+    @property
+    def earliest_topics(self) -> tuple[str, ...]:
+        """Topics that it first reads from their beginning, whatever `start` is."""
+        return ()
+
+    @property
     def topics(self) -> tuple[str, ...]:
         """Topics that the function consumes, without duplicates. With `topic_patterns`, only that of its schedule."""
         if self.topic_patterns:
@@ -543,7 +568,7 @@ def function(
 
 def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[Hook, ...]) -> AnyFunction:
     """Returns `function` with the `resources` and hooks of its app before its own. Raises FunctionDefinitionError."""
-    if not (resources or around) or not function.on:  # a Lambda handler has no context
+    if not (resources or around) or not function.calls_user_code:
         return function
     extended = replace(function, resources=(*resources, *function.resources), around=(*around, *function.around))
     _check_resources_and_hooks(extended)
@@ -799,11 +824,16 @@ def check(function: Function[Any, Any]) -> None:
     for rule in _RULES:
         if rule.is_broken(function):
             raise FunctionDefinitionError(f"{function.name}: {rule.message.format(f=function)}")
+    check_filter(function.name, function.filter, function.filtered_classes)
+
+
+def check_filter(name: str, patterns: Sequence[filters.Pattern], classes: Sequence[type[Event]]) -> None:
+    """Raises FunctionDefinitionError for an invalid pattern, or one with a field that none of `classes` has."""
     try:
-        filters.Filter(function.filter)
-        filters.check_event_fields(function.filter, [cls for cls in function.on if cls is not ScheduleFired])
+        filters.Filter(patterns)
+        filters.check_event_fields(patterns, classes)
     except filters.PatternError as error:
-        raise FunctionDefinitionError(f"{function.name}: filter: {error}") from error
+        raise FunctionDefinitionError(f"{name}: filter: {error}") from error
 
 
 def _check_types(function: Function[Any, Any]) -> None:
@@ -847,18 +877,23 @@ def check_resources(name: str, resources: Iterable[Opener]) -> None:
 def _check_resources_and_hooks(function: Function[Any, Any]) -> None:
     """Raises FunctionDefinitionError for an opener or a hook that cannot be called as such."""
     check_resources(function.name, function.resources)
-    for hook in function.around:
+    check_hooks(function.name, function.around, is_plain=function.has_plain_code)
+
+
+def check_hooks(name: str, hooks: Sequence[Hook], *, is_plain: bool) -> None:
+    """Raises FunctionDefinitionError unless `hooks` can run around a handler, which with `is_plain` runs in a thread."""
+    for hook in hooks:
         is_generator = callable(hook) and any(map(_is_generator_function, (hook, inspect.unwrap(hook))))
         if not is_generator or not accepts_arguments(hook, 2):
             raise FunctionDefinitionError(
-                f"{function.name}: around= contains {format_callable(hook)}, expected a function (event, ctx) with a "
+                f"{name}: around= contains {format_callable(hook)}, expected a function (event, ctx) with a "
                 "`yield`, at which the handler runs"
             )
-    if not is_async(function.handler) and not function.cpu_bound:
-        for outer, inner in itertools.pairwise(function.around):
+    if is_plain:
+        for outer, inner in itertools.pairwise(hooks):
             if is_async(inner) and not is_async(outer):
                 raise FunctionDefinitionError(
-                    f"{function.name}: the plain hook {format_callable(outer)} runs in the handler's thread, so it "
+                    f"{name}: the plain hook {format_callable(outer)} runs in the handler's thread, so it "
                     f"cannot be around the async hook {format_callable(inner)}; define both in the same way"
                 )
 

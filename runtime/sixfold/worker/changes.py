@@ -1,7 +1,7 @@
 """The check of a changed declaration: whether a function can continue with the offsets and rows that it finds.
 
-A worker calls `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
-`sixfold release` calls both for the new code. They change nothing, so the previous version can still continue. Progress
+A worker calls `check_start` and `check_key_by` before it joins its group, and `TableCheck.check` for each partition number that it gets.
+`sixfold release` calls all for the new code. They change nothing, so the previous version can still continue. Progress
 beyond an offset needs no check, because `worker/progress.py` converts it for each ordering.
 """
 
@@ -114,6 +114,19 @@ async def has_rows(table_reader: TableReader, table: str, number: int, kind: str
     else:
         start, end = windows.DUE_RANGE
     return bool(await table_reader.scan_rows(table, number, start=start, end=end, limit=1))
+
+
+async def check_start(bus: Bus, function: AnyFunction) -> None:
+    """Raises IncompatibleChangeError if one of `Function.guarded_topics` has events, and the function never read it."""
+    for topic in function.guarded_topics:
+        if any(partition.topic == topic for partition in await bus.committed(function.name)):
+            continue
+        if count := await count_unread(bus, function.name, topic):
+            raise IncompatibleChangeError(
+                f"{function.name}: the topic {topic} already has {format_count(count)}, and this workflow has not read it "
+                'before. Set start="earliest" to handle them, or start="latest" or a time to skip them. If you '
+                "have renamed the workflow, keep its old name="
+            )
 
 
 async def check_key_by(process: Process, function: AnyFunction) -> None:

@@ -56,6 +56,7 @@ class EventDecoder:
             if cls.__event__.topic in by_topic:
                 by_topic[cls.__event__.topic].add(cls.__event__.type)
         self._filter = filters.Filter(function.filter) if function.filter else None
+        self._filtered_classes = function.filtered_classes
         takes_all = self._filter is None and ScheduleFired not in function.on
         self._codecs: dict[bytes, avro.Codec | json_format.JsonCodec] = {
             name: avro.codec(cls) if cls.__event__.format == "avro" else json_format.codec(cls)
@@ -174,7 +175,7 @@ class EventDecoder:
             tick = decode()
             is_own_schedule = isinstance(tick, ScheduleFired) and tick.function == self._function.name
             return tick if is_own_schedule else SkipReason.OTHER_TYPE
-        if self._filter is not None and not self._filter.admits(record, decode):
+        if self._filter is not None and cls in self._filtered_classes and not self._filter.admits(record, decode):
             return SkipReason.FILTER
         return decode()
 

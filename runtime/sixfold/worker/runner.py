@@ -520,7 +520,7 @@ class FunctionRunner:
                     self.function,
                     self._process,
                     topics=topics,
-                    from_beginning=self._filter_new_topics(topics),
+                    from_beginning=[*self._filter_new_topics(topics), *self.function.earliest_topics],
                     counters=self.counters,
                     settings=self._settings,
                     rng=self._rng,

@@ -120,7 +120,18 @@ class Takeover:
                 writers=find_writers(function, self._process, partition.topic),
             )
         await self._commit_keys(bases, texts)
+        await self._commit_first_offsets(bases)
         return texts
+
+    async def _commit_first_offsets(self, bases: Mapping[TopicPartition, int]) -> None:
+        """Shows `changes.check_start` that the function has read these topics while they were empty."""
+        guarded = {tp: base for tp, base in bases.items() if tp.topic in self._function.guarded_topics}
+        if not guarded:
+            return
+        committed = await self._process.require_bus().committed(self._function.name)
+        if first_offsets := {tp: base for tp, base in guarded.items() if tp not in committed}:
+            with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
+                await self._consumer.commit(offsets=first_offsets)
 
     def _encode_keys(self, topic: str) -> str:
         """Returns the part `keys:` for the offsets of `topic`; empty unless the function is a `NAME.key-by`."""

@@ -331,7 +331,7 @@ class Worker:
 
     async def _check_start_offsets(self, topic_specs: Mapping[str, TopicSpec]) -> bool:
         """Returns whether the start of each partition that the worker accepts is fixed. It may never get one."""
-        if self.function.start.at != "latest":
+        if self.function.start.at != "latest" and not self.function.guarded_topics:
             return True
         committed = await self._bus.committed(self.function.name)
         return all(
@@ -340,7 +340,7 @@ class Worker:
                 (topic, number) in committed or not self._settings.placement.accepts(number)
                 for number in range(topic_specs[topic].partitions)
             )
-            for topic in self.topics
+            for topic in self.function.guarded_topics or self.topics
         )
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -353,6 +353,7 @@ class Worker:
         topic_specs = await self._topic_monitor.start()
         self._outputs.update_topics(topic_specs)
         await self._copartitioning.start(topic_specs)
+        await changes.check_start(self._bus, self.function)
         await changes.check_key_by(self._process, self.function)
         self._has_start_offsets = await self._check_start_offsets(topic_specs)
         tasks: list[asyncio.Task[Any]] = []

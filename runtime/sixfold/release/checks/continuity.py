@@ -65,6 +65,11 @@ class _Comparison:
             problems = [await self._find_rename(function, item) for item in self._new[function.name].inputs]
         else:
             problems = [await changes.find_skipped_events(self._bus, function, live.inputs)]
+        if not any(problems):
+            try:
+                await changes.check_start(self._bus, function)
+            except changes.IncompatibleChangeError as error:
+                problems.append(str(error).removeprefix(f"{function.name}: "))
         for problem in filter(None, problems):
             yield problem
 
@@ -79,9 +84,7 @@ class _Comparison:
             if count := sum(max(0, handled.get(partition, 0) - start) for partition, start in starts.items()):
                 is_workflow = isinstance(function, WorkflowFunction)
                 old_name = name.removesuffix(inbox.ROUTER_SUFFIX) if is_workflow else name
-                can_skip = not is_workflow and not await self._read_progress(
-                    changes.get_group(function.name, item), item.topic
-                )
+                can_skip = not await self._read_progress(changes.get_group(function.name, item), item.topic)
                 return (
                     f"it would repeat {format_count(count)} of {item.topic} that {name} has handled, which this "
                     f'release removes. If it is the same function, keep name="{old_name}". '
