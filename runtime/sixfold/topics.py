@@ -222,7 +222,7 @@ def collect_required_topics(
     uses = [(function, use) for function in functions for use in list_uses(function) if use.resource == "topic"]
     fixed = {use.name: use.spec for _, use in uses if use.spec is not None and use.role != "changelog"}
     settings = resolve_declared_settings({**_FRAMEWORK_TOPICS, **fixed, **settings}, existing)
-    settings |= _resolve_event_settings(
+    settings |= resolve_event_settings(
         [*events, *(cls for function in functions for cls in _list_event_types(function))], settings, existing
     )
     topic_specs = {**existing, **settings}
@@ -309,7 +309,7 @@ def collect_changelogs(
     return specs
 
 
-def _resolve_event_settings(
+def resolve_event_settings(
     classes: Iterable[type[Event]], settings: Mapping[str, TopicSpec], existing: Mapping[str, TopicSpec]
 ) -> dict[str, TopicSpec]:
     """Returns the topics for which an event class has options, except those that `settings` declares.

@@ -58,7 +58,7 @@ from sixfold.state import queries
 from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
-from sixfold.topics import collect_required_topics
+from sixfold.topics import collect_required_topics, resolve_event_settings
 from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
@@ -252,10 +252,9 @@ class Harness:
         self.data_dir = data_dir or Path(cast("tempfile.TemporaryDirectory[str]", self._directory).name)
         classes = dict.fromkeys([*events, *(cls for function in functions for cls in function.event_classes)])
         self.event_classes = tuple(classes)
-        self._topics = {
-            **{cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes},
-            **{spec.name: spec for spec in topics},
-        }
+        specs = {spec.name: spec for spec in topics}
+        default_specs = {cls.__event__.topic: TopicSpec(name=cls.__event__.topic) for cls in classes}
+        self._topics = default_specs | resolve_event_settings(classes, specs, {}) | specs
         self.bus = (
             open_bus(bus, data_dir=self.data_dir, clock=self.clock, threaded=self._is_shared)
             if loop is None
@@ -333,6 +332,7 @@ class Harness:
             while not (started.done() or task.done() or run.crash):  # a manual clock would never restart it
                 await asyncio.wait((started, task), timeout=POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
             started.cancel()
+            await self._wait_for_start_offsets(run, task)
             if (failure := run.bug or run.crash) is not None and not run.started.is_set():
                 await self.__aexit__(None, None, None)
                 raise failure
@@ -359,6 +359,16 @@ class Harness:
             raise UnexpectedDeadLetterError(_describe_dead_letters(unexpected))
         if unexpected and error is not None:
             error.add_note(_describe_dead_letters(unexpected))
+
+    async def _wait_for_start_offsets(self, run: runner.FunctionRunner, task: asyncio.Task[None]) -> None:
+        """A workflow must not take the first events of a test for ones that its topic had before."""
+        if not isinstance(run.function, WorkflowFunction) or run.function.is_owner:
+            return
+        while not (task.done() or run.crash or run.has_waited or (run.worker is not None and run.worker.has_started)):
+            self._changed.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL_S):
+                    await self._changed.wait()
 
     async def _open_resources(self) -> None:
         resources = await self.process.resources.get(FunctionResources)
@@ -504,12 +514,14 @@ class Harness:
         """Publishes `records` unchanged, for example broken records and tombstones."""
         return await self.process.require_bus().publish(records)
 
-    async def advance(self, seconds: float) -> None:
+    async def advance(self, seconds: float | datetime.timedelta) -> None:
         """Moves the clock by `seconds`, then waits until all due work is done. Needs the default clock.
 
         Time-ordered functions stay `delay_s` behind the clock, so the clock moves by the longest of these in addition.
         The clock stops at each timer of a workflow on the way. After `stop`, it only moves the clock.
         """
+        if isinstance(seconds, datetime.timedelta):
+            seconds = seconds.total_seconds()
         seconds += max((run.function.delay_s for run in self._runners if run.function.ordering == "time"), default=0.0)
         if isinstance(self.clock, simulation.VirtualClock):
             await self.clock.sleep(seconds)
