@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold.workflows.client import (
         RunCancelledError,
+        RunEndedError,
         RunError,
         RunFailedError,
         RunHandle,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     )
     from sixfold.workflows.declaration import Workflow, step, workflow
     from sixfold.workflows.failures import ChildError, StepError
+    from sixfold.workflows.redrive import RunNotResumableError
     from sixfold.workflows.run import Run
     from sixfold.workflows.step_context import StepContext, SyncStepContext
     from sixfold_events import AnyEvent, EncryptedValue, Event, Field, Tombstone, event_type
@@ -59,10 +61,12 @@ __all__ = [
     "Retry",
     "Run",
     "RunCancelledError",
+    "RunEndedError",
     "RunError",
     "RunFailedError",
     "RunHandle",
     "RunNotFoundError",
+    "RunNotResumableError",
     "RunStuckError",
     "RunTimeoutError",
     "Service",
@@ -102,6 +106,7 @@ _EXPORTS = {
     "sixfold.state.table": ("Table",),
     "sixfold.workflows.client": (
         "RunCancelledError",
+        "RunEndedError",
         "RunError",
         "RunFailedError",
         "RunHandle",
@@ -111,6 +116,7 @@ _EXPORTS = {
     ),
     "sixfold.workflows.declaration": ("Workflow", "step", "workflow"),
     "sixfold.workflows.failures": ("ChildError", "StepError"),
+    "sixfold.workflows.redrive": ("RunNotResumableError",),
     "sixfold.workflows.run": ("Run",),
     "sixfold.workflows.step_context": ("StepContext", "SyncStepContext"),
     "sixfold_events": ("AnyEvent", "EncryptedValue", "Event", "Field", "Tombstone", "event_type"),

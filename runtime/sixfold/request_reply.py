@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from sixfold.schema_registry.resolver import SchemaResolver
     from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows
     from sixfold.state.windows import Spec
-    from sixfold.workflows.client import RunHandle, WorkflowClient
+    from sixfold.workflows.client import Resumption, RunHandle, WorkflowClient
     from sixfold.workflows.declaration import Workflow
     from sixfold.workflows.store import RunInfo, Status
 
@@ -260,6 +260,16 @@ class Client:
 
         runs = self._open_workflow(workflow).reader
         return await list_runs(runs, status=status, prefix=prefix, after=after, limit=limit)
+
+    async def resume_failed_runs(
+        self, workflow: Workflow[Any, Any], *, since: datetime.datetime, until: datetime.datetime | None = None
+    ) -> list[Resumption]:
+        """Calls `RunHandle.resume` for each run that has failed from `since` to before `until`. It reads all runs."""
+        from sixfold.workflows import client
+
+        period_ms = client.to_ms("since", since), None if until is None else client.to_ms("until", until)
+        runs = client.resume_failed_runs(self._open_workflow(workflow), *period_ms)
+        return [client.Resumption(run.id, problem) async for run, problem in runs]
 
     def _open_workflow(self, workflow: Workflow[Any, Any]) -> WorkflowClient:
         from sixfold.workflows.client import WorkflowClient

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from sixfold.functions import AnyFunction
     from sixfold.state.queries import PartitionWindow, ReadOnlyTable, ReadOnlyWindows
     from sixfold.state.windows import OpenWindow, Spec
+    from sixfold.workflows.client import Resumption
     from sixfold.workflows.declaration import Workflow
     from sixfold.workflows.store import RunInfo, Status
     from sixfold.workflows.sync_handle import SyncRunHandle
@@ -258,6 +259,12 @@ class SyncClient:
         return self._call(
             lambda client: client.list_runs(workflow, status=status, prefix=prefix, after=after, limit=limit)
         )
+
+    def resume_failed_runs(
+        self, workflow: Workflow[Any, Any], *, since: datetime.datetime, until: datetime.datetime | None = None
+    ) -> list[Resumption]:
+        """Like `Client.resume_failed_runs`."""
+        return self._call(lambda client: client.resume_failed_runs(workflow, since=since, until=until))
 
     def _select_timeout(self, timeout_s: float | None) -> float:
         return self._timeout_s if timeout_s is None else _validate_timeout(timeout_s)

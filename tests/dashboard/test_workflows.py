@@ -36,6 +36,7 @@ async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Syst
             TripWanted(trip="waiting"),
             TripWanted(trip="t-1", city="Rome"),
             TripWanted(trip="free", nights=0),
+            TripWanted(trip="lost", city="Nowhere"),
         ):
             await harness.publish(trip)
             await harness.until_idle()
@@ -68,8 +69,17 @@ async def test_buttons_reach_the_run(system: System) -> None:
     click = {"action": find_actions(await fetch("waiting"))["Cancel run"]}
     assert (await send(system, "POST", "pages/workflows?name=travel&run=free", operator, click)).status_code == 409
     (await send(system, "POST", "pages/workflows?name=travel&run=waiting", operator, click)).raise_for_status()
+    assert list(find_actions(await fetch("lost"))) == ["Resume", "Terminate"]
+    failed = "workflows?name=travel&status=failed"
+    action = find_actions(await fetch_page(system, failed, operator))["Resume failed runs"]
+    for period, text in (("1h", "0 of 0"), ("4d to 2d", "1 of 1 failed runs continue"), ("soon", "is not a time")):
+        assert (
+            text in (await send(system, "POST", f"pages/{failed}", operator, {"action": action, "text": period})).text
+        )
     async with Harness(travel, data_dir=system.data_dir, clock=SystemClock()) as harness:
         await harness.until_idle()
+        kinds = [entry.kind for entry in await harness.client.get_run(travel, "lost").history()]
+    assert kinds == ["start", "retry", "error"]
     assert (await fetch("waiting"))["page"]["status"]["text"] == "cancelled"
 
 

@@ -87,7 +87,8 @@ async def travel(trip: TripWanted, run: Run) -> Booking:
         async with asyncio.timeout(7 * DAY_S):
             approval = await run.receive(TripApproved)
     except (TimeoutError, asyncio.CancelledError):
-        await run.step(release, trip)
+        async with run.compensation():
+            await run.step(release, trip)
         raise
     run.set_state("approver", approval.approver)
     booking = Booking(room, await run.child(visa, VisaWanted(trip=trip.trip)))

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from sixfold import Event
-from sixfold.workflows import failures
+from sixfold.workflows import failures, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.history import Command, Entry, EntryKind
@@ -37,6 +37,7 @@ class Driver:
         self.execution = Execution(flow, "o-1", seed)
         self.entries: list[Entry] = []
         self.now_ms = START_MS
+        self.replays = True
 
     @property
     def result(self) -> Any:
@@ -52,7 +53,9 @@ class Driver:
         return self.apply("signal", name=event.__event__.type, data=self.flow.encode_event(event))
 
     def complete(self, name: str, result: object = None) -> list[str]:
-        return self.apply("result", number=self.find(name).number, name=name, data=msgspec.msgpack.encode(result))
+        step = self.flow.steps.get(name)
+        data = (step.result_codec if step else stored_values.get_codec(Any)).encode(result)
+        return self.apply("result", number=self.find(name).number, name=name, data=data)
 
     def fail(self, name: str, error: Exception) -> list[str]:
         failure = failures.to_failure(error, self.flow.raises)
@@ -72,9 +75,10 @@ class Driver:
         entry = Entry(kind, self.now_ms, **fields)
         self.execution.apply(entry)
         self.entries.append(msgspec.msgpack.decode(msgspec.msgpack.encode(entry), type=Entry))
-        replayed = self.replay(self.flow)
-        assert (replayed.outcome, replayed.waiting) == (self.execution.outcome, self.execution.waiting)
-        replayed.close()
+        if self.replays:
+            replayed = self.replay(self.flow)
+            assert (replayed.outcome, replayed.waiting) == (self.execution.outcome, self.execution.waiting)
+            replayed.close()
         return [f"{command.kind} {command.name}".strip() for command in entry.commands]
 
     def replay(self, flow: AnyWorkflow) -> Execution:

@@ -13,11 +13,12 @@ from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.cli import base, output, user_code
+from sixfold.cli import base, output, topics, user_code
 from sixfold.cli.command import Result, View, command, styled, table
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold.workflows import client, store, timeline
+from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.store import RunInfo, Status
 from sixfold.workflows.timeline import Span
 
@@ -33,7 +34,14 @@ WORKER_WAIT_S = 5.0
 """How long `cancel` and `resume` wait for the effect of their request."""
 _TEXT_CHARS_MAX = 200
 _ATTEMPTS_MAX = 5
-_COLORS = {"stuck": "red", "failed": "red", "retrying": "yellow", "pending": "yellow", "completed": "green"}
+_COLORS = {
+    "stuck": "red",
+    "failed": "red",
+    "retrying": "yellow",
+    "pending": "yellow",
+    "unreceived": "yellow",
+    "completed": "green",
+}
 
 
 @command(app, "list", events=())
@@ -102,7 +110,7 @@ async def show(
     views: list[View] = [_render_facts(workflow, run.info), "", _render_timeline(spans[-limit:], process.clock)]
     if len(spans) > limit:
         views.append(f"these are the last {limit:,} of {len(spans):,} rows; raise --limit for more")
-    if run.info.status == "stuck":
+    if run.info.failure and run.info.status == "stuck" and run.info.failure.type != OperatorRequiredError.__name__:
         views.append("fix the code, test it with `sixfold runs check`, and start its workers again")
     rows = [{**msgspec.structs.asdict(span), "data": timeline.decode_value(span.data)} for span in spans]
     return Result({**description, "timeline": rows}, views)
@@ -125,7 +133,7 @@ async def cancel(
             f"the run {run_id!r} has already ended: its status is {(await run.describe()).status}"
         )
     (outcome,) = await _wait_for_worker([run])
-    advice = "the cancellation waits for a fix of the code; --force ends the run now, and undoes nothing"
+    advice = "the cancellation waits until the run continues; --force ends the run now, and undoes nothing"
     error = errors.SixfoldError(advice) if outcome["status"] == "stuck" else None
     return Result(outcome, _format_outcome(outcome), error=error)
 
@@ -136,28 +144,61 @@ async def resume(
     workflow: WorkflowArgument,
     run_id: Annotated[str, typer.Argument(metavar="[RUN]", help="Id of the run.", show_default=False)] = "",
     all_runs: Annotated[bool, typer.Option("--all", help="All stuck runs of the workflow.")] = False,
+    failed_since: Annotated[
+        str,
+        typer.Option("--failed-since", metavar="TIME", help="All runs that have failed since this time, or 2h ago."),
+    ] = "",
+    failed_until: Annotated[
+        str, typer.Option("--failed-until", metavar="TIME", help="With --failed-since: only those before this time.")
+    ] = "",
+    version: Annotated[
+        int | None, typer.Option("--version", min=1, help="Give stuck runs this version, if they replay with it.")
+    ] = None,
 ) -> Result:
-    """Make stuck runs try again with the code of their workers. Exits with 1 if one is stuck again.
+    """Make stuck runs try again, or continue failed runs from their failed steps.
+
+    Exits with 1 if a run cannot continue, or is stuck again.
 
     Example:  sixfold runs resume fulfil o-1
     """
-    if bool(run_id) == all_runs:
-        raise errors.UsageError("expected either the id of a run or --all")
+    if bool(run_id) + all_runs + bool(failed_since) != 1:
+        raise errors.UsageError("expected either the id of a run, --all or --failed-since")
+    if (failed_until and not failed_since) or (failed_since and version):
+        raise errors.UsageError("--failed-until needs --failed-since, and --version is only for stuck runs")
     workflow_client = await client.open_workflow(process, workflow)
+    if failed_since:
+        since_ms = topics.parse_time_ms(failed_since, "--failed-since")
+        until_ms = topics.parse_time_ms(failed_until, "--failed-until") if failed_until else None
+        return await _resume_failed(workflow_client, since_ms, until_ms)
     run_ids = await workflow_client.reader.list_stuck_ids() if all_runs else [run_id]
     runs = []
     with Wait("resuming") as wait:
         for run in (client.RunControl(workflow_client, stuck_id) for stuck_id in run_ids):
-            if await run.resume():
+            if await run.resume(version=version):
                 runs.append(run)
             elif not all_runs:
-                raise errors.SixfoldError(
-                    f"the run {run_id!r} is not stuck: its status is {(await run.describe()).status}"
-                )
+                status = (await run.describe()).status
+                raise errors.SixfoldError(f"the run {run_id!r} is not stuck and has not failed: its status is {status}")
             wait.count(len(runs), len(run_ids), "runs")
-    outcomes = await _wait_for_worker(runs)
-    view = "\n".join(map(_format_outcome, outcomes)) or f"no run of {workflow} is stuck"
-    return Result(outcomes, view, exit_code=int(any(outcome["status"] == "stuck" for outcome in outcomes)))
+    return _describe_resumed(await _wait_for_worker(runs), f"no run of {workflow} is stuck")
+
+
+async def _resume_failed(workflow: client.WorkflowClient, since_ms: int, until_ms: int | None) -> Result:
+    runs, rejections = [], []
+    with Wait("resuming") as wait:
+        async for run, problem in client.resume_failed_runs(workflow, since_ms, until_ms):
+            if problem:
+                rejections.append({"id": run.id, "status": "failed", "summary": problem})
+            else:
+                runs.append(run)
+            wait.count(len(runs) + len(rejections), unit="failed runs")
+    outcomes = [*await _wait_for_worker(runs), *rejections]
+    return _describe_resumed(outcomes, f"no run of {workflow.name} has failed in this period")
+
+
+def _describe_resumed(outcomes: list[dict[str, Any]], empty_text: str) -> Result:
+    has_problem = any(outcome["status"] in ("stuck", "failed") for outcome in outcomes)
+    return Result(outcomes, "\n".join(map(_format_outcome, outcomes)) or empty_text, exit_code=int(has_problem))
 
 
 @command(app)
@@ -243,7 +284,8 @@ def _describe_run(workflow: str, info: RunInfo) -> dict[str, Any]:
         "correlation_id": info.correlation_id,
         "parent": info.parent and {"workflow": info.parent.workflow, "id": info.parent.run_id},
         "result": timeline.decode_value(info.result),
-        "state": {name: timeline.decode_value(value) for name, value in info.state.items()},
+        "state": info.state,
+        "unreceived_signals": info.unreceived_signals,
     }
 
 
@@ -255,7 +297,7 @@ def _render_facts(workflow: str, info: RunInfo) -> Table:
         "Restarts": info.restarts and f"{info.restarts:,} by run.again; the timeline begins at the last one",
         "Parent": info.parent and f"{info.parent.workflow}/{info.parent.run_id}",
         "Trace": info.correlation_id and f"sixfold trace {shlex.quote(info.correlation_id)}",
-        **{f"State {name}": _format_value(value) for name, value in info.state.items()},
+        **{f"State {name}": _format_json(value) for name, value in info.state.items()},
     }
     grid = Table.grid(padding=(0, 2))
     for name, value in facts.items():
@@ -292,7 +334,10 @@ def _style_status(status: str) -> str:
 
 
 def _format_value(data: bytes) -> str:
-    value = timeline.decode_value(data)
+    return _format_json(timeline.decode_value(data))
+
+
+def _format_json(value: object) -> str:
     return "" if value is None else _shorten(msgspec.json.format(msgspec.json.encode(value), indent=0).decode())
 
 

@@ -14,6 +14,7 @@ from sixfold.dashboard.blocks import Bar, Block, Cell, Link, Note, Page, Status,
 from sixfold.dashboard.panel import Panel, View
 from sixfold.dashboard.time_axis import TimeAxis
 from sixfold.workflows import client, store, timeline
+from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.store import RunInfo
 from sixfold.workflows.timeline import Span
 
@@ -30,7 +31,7 @@ _STATUSES: tuple[store.Status, ...] = get_args(store.Status)
 _TONES: dict[str, Tone] = {
     **dict.fromkeys(("completed", "received", "emitted", "fired"), "good"),
     **dict.fromkeys(("running", "waiting"), "busy"),
-    **dict.fromkeys(("retrying", "cancelling", "pending"), "warning"),
+    **dict.fromkeys(("retrying", "cancelling", "pending", "unreceived"), "warning"),
     **dict.fromkeys(("stuck", "failed"), "bad"),
 }
 
@@ -112,7 +113,28 @@ async def _show_runs(view: View, workflow: client.WorkflowClient) -> Page:
         page_blocks.append(Note(link("Next page", NAME, name=name, status=chosen, prefix=prefix, after=last_id)))
     tabs = [link(word.capitalize() or "All", NAME, name=name, status=word) for word in ("", *_STATUSES)]
     is_slow = view.process.clock.monotonic() - started_s > 0.5  # a rare status takes a scan of all runs
-    return Page(name, page_blocks, trail=[link("Workflows", NAME)], tabs=tabs, refresh_s=None if is_slow else 2.0)
+    actions = [_build_resume_action(view, workflow)] if status == "failed" else []
+    trail = [link("Workflows", NAME)]
+    return Page(name, page_blocks, trail=trail, tabs=tabs, actions=actions, refresh_s=None if is_slow else 2.0)
+
+
+def _build_resume_action(view: View, workflow: client.WorkflowClient) -> blocks.Action:
+    async def on_click(text: str) -> str:
+        times_ms = [clocks.parse_ms(part.strip()) for part in text.split(" to ", 1)]
+        problems = [problem async for _, problem in client.resume_failed_runs(workflow, *times_ms)]
+        rejections = list(filter(None, problems))
+        summary = f"{len(problems) - len(rejections):,} of {len(problems):,} failed runs continue."
+        return f"{summary} For example, {rejections[0]}." if rejections else summary
+
+    return view.action(
+        "Resume failed runs",
+        on_click,
+        about=workflow.name,
+        confirm="Continue all runs that have failed in a period from their failed steps?",
+        prompt="Since, or FROM to UNTIL: a time with a zone, or 2h for two hours ago",
+        text="1h",
+        tone="good",
+    )
 
 
 async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) -> Page:
@@ -135,7 +157,7 @@ async def _show_run(view: View, workflow: client.WorkflowClient, run_id: str) ->
         "Parent": _link_to_run(info.parent.workflow, info.parent.run_id) if info.parent else None,
         "Trace": link(info.correlation_id, "trace", subject=info.correlation_id),
         "Result": _format_value(info.result),
-        **{f"State {blocks.shorten(name)}": _format_value(value) for name, value in info.state.items()},
+        **{f"State {blocks.shorten(name)}": records.format_code(value) for name, value in info.state.items()},
     }
     page_blocks: list[Block] = [blocks.DescriptionList("", facts)]
     if spans := timeline.build_spans(run):
@@ -156,9 +178,19 @@ def _build_actions(view: View, control: client.RunControl, info: RunInfo, about:
 
         return view.action(label, on_click, about=about, confirm=confirm, tone=tone)
 
+    if info.status == "failed":
+        return [
+            offer("Resume", control.resume, "Continue this run from its failed step?", "good"),
+            offer("Terminate", control.terminate, "Mark this run as cancelled, so that it cannot be resumed?", "bad"),
+        ]
     if info.has_ended:
         return []
-    actions = [offer("Resume", control.resume, "", "good")] if info.status == "stuck" else []
+    needs_operator = info.failure is not None and info.failure.type == OperatorRequiredError.__name__
+    actions = (
+        [offer("Resume", control.resume, "Run the step again?" * needs_operator, "good")]
+        if info.status == "stuck"
+        else []
+    )
     return [
         *actions,
         offer("Cancel run", control.cancel, "Cancel this run? Its code can undo its steps.", "bad"),

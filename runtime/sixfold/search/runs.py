@@ -8,7 +8,7 @@ from sixfold import clock as clocks
 from sixfold.bus.base import Bus, Record
 from sixfold.search import tree
 from sixfold.search.tree import Node
-from sixfold.workflows import inbox, store
+from sixfold.workflows import history, inbox, store
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 
@@ -108,6 +108,10 @@ class Runs:
         run, early_ids = self._stored[key]
         if run is None:
             fate = "waits for the start" if event_id in early_ids else "is not handled yet, or has no run any more"
+        elif any(
+            entry.event_id == event_id for entry in (*history.find_unreceived(run.entries).values(), *run.backlog)
+        ):
+            fate = "is not received, because the run has ended" if run.info.has_ended else "waits for run.receive"
         elif run.info.has_ended and offset > run.info.offset:
             fate = "is ignored, because the run had ended"
         elif offset > run.info.offset:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import math
 from collections.abc import Callable
 from concurrent import futures
 from typing import Any, NamedTuple
+
+import structlog
 
 from sixfold import errors, tracebacks
 from sixfold.functions import is_async
@@ -21,7 +24,7 @@ from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import PartitionState
 from sixfold.worker.processor import ATTEMPT_ERRORS, to_attempt_error
 from sixfold.workflows import failures
-from sixfold.workflows.declaration import AnyStep, AnyWorkflow
+from sixfold.workflows.declaration import AnyStep, AnyWorkflow, encode_any_value
 from sixfold.workflows.history import Failure
 from sixfold.workflows.inbox import Ending
 from sixfold.workflows.step_context import StepContext, SyncStepContext
@@ -35,6 +38,11 @@ class AttemptResult(NamedTuple):
     data: bytes = b""
     failure: Failure | None = None
     delay_ms: int = 0
+
+
+RELEASED = AttemptResult(
+    "released", failure=Failure("ReleasedError", "the worker gave up its partition during the attempt")
+)
 
 
 class LeftoverThreads:
@@ -103,29 +111,54 @@ class Attempt:
                 )
 
     async def _call(self, step: AnyStep, submit: handler_call.Submit) -> Any:
+        """Calls the handler inside its hooks, as `handler_call.call_handler` does for a function."""
+        function, ctx = self._parts.function, self._create_context()
+        arguments = step.build_arguments(self.task.argument)
+        argument = arguments[0] if arguments else None
+        call = functools.partial(step.handler, *arguments, *[ctx] * step.takes_context)
         if inspect.iscoroutinefunction(step.handler):
-            return await step.handler(*step.build_arguments(self.task.argument, self._create_context()))
+            return await handler_call.await_in_hooks(function, function.around, argument, ctx, call)
 
         def submit_and_note(call: Callable[[], Any]) -> futures.Future[Any]:
             self.slot.thread = submit(call)
             return self.slot.thread
 
-        parts = self._parts
-        portal = Portal(await parts.process.resources.get(FunctionResources))
-        sync_ctx = SyncStepContext(self.task, step.retry.attempts_max, parts.function, parts.process, portal)
-        ctx = self._create_context() if is_async(step.handler) else sync_ctx
+        run_in_thread = functools.partial(handler_call.run_in_thread, submit_and_note)
+        if is_async(step.handler):  # a plain wrapper around an async handler
+            call = functools.partial(run_in_thread, call)
+            return await handler_call.await_in_hooks(function, function.around, argument, ctx, call)
+        portal = Portal(await self._parts.process.resources.get(FunctionResources))
+        call = functools.partial(run_in_thread, self._call_plain, step, arguments, portal)
         try:
-            arguments = step.build_arguments(self.task.argument, ctx)
-            return await handler_call.run_in_thread(submit_and_note, step.handler, *arguments)
+            return await handler_call.await_in_hooks(
+                function, list(filter(is_async, function.around)), argument, ctx, call
+            )
         finally:
             portal.close()
 
+    def _call_plain(self, step: AnyStep, arguments: list[Any], portal: Portal) -> Any:
+        """Calls a plain handler and the plain hooks, in its thread."""
+        function = self._parts.function
+        ctx = SyncStepContext(self.task, step.retry.attempts_max, function, self._parts.process, portal)
+
+        def call() -> Any:
+            result = step.handler(*arguments, *[ctx] * step.takes_context)
+            portal.check_open()  # a hook must not commit the work of an attempt that has timed out
+            return result
+
+        hooks = [hook for hook in function.around if not is_async(hook)]
+        return handler_call.call_in_hooks(function, hooks, arguments[0] if arguments else None, ctx, call)
+
     def _complete(self, step: AnyStep, result: object) -> AttemptResult:
+        """The step has had its effect. So it has completed, even if its result is wrong or cannot be stored."""
+        data, description = b"", f"the result of the step {step.name}"
         try:
-            return AttemptResult("completed", step.encode_result(result))
-        except Exception as error:  # the step has had its effect, so the body must not take it for failed
+            data = encode_any_value(step.result_codec, result, description)
+            step.result_codec.decode(data, description)
+        except Exception as error:
             self._count_failure()
-            return AttemptResult("unrunnable", failure=failures.to_failure(error))
+            return AttemptResult("completed", data, failures.to_failure(error))
+        return AttemptResult("completed", data)
 
     def _count_failure(self) -> None:
         self._parts.counters.failures += 1
@@ -156,10 +189,12 @@ class Attempt:
 
     def _describe(self, error: BaseException) -> AttemptResult:
         if isinstance(error, retry.AbandonedError):
-            return AttemptResult("released")
+            return RELEASED
         self._count_failure()
         failure = failures.to_failure(error, self._workflow.raises)
         failures.log_dropped_attributes(self._create_context().log, failure)
+        if failure.declared not in ("", failure.type):
+            _log_subclass(self._workflow.name, failure.type, failure.declared)
         if not failure.declared:
             self._create_context().log.warning(
                 "an attempt of a step failed",
@@ -173,3 +208,13 @@ class Attempt:
             return AttemptResult("failed", failure=failure)
         delay_s = error.delay_s if isinstance(error, errors.TemporaryError) else None
         return AttemptResult("retryable", failure=failure, delay_ms=round(max(0.0, delay_s or 0.0) * 1000))
+
+
+@functools.lru_cache(maxsize=1024)
+def _log_subclass(workflow: str, error_type: str, declared: str) -> None:
+    structlog.get_logger().warning(
+        f"the body gets {error_type} as {declared}, so `except {error_type}` does not catch it; to keep its class, list it "
+        "in raises=",
+        action="error.subclass",
+        workflow=workflow,
+    )

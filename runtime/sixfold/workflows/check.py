@@ -13,7 +13,7 @@ from sixfold.waits import Wait
 from sixfold.workflows import history, store, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
-from sixfold.workflows.failures import StuckError, TooManySignalsError
+from sixfold.workflows.failures import OperatorRequiredError, StuckError
 
 
 class RunProblem(msgspec.Struct):
@@ -71,6 +71,8 @@ async def _check_workflow(bus: Bus, clock: clocks.Clock, name: str, workflow: An
                     replay(workflow, run)
                     _check_signals(workflow, run.entries)
                 _check_signals(workflow, await reader.read_waiting_entries(head))
+            except OperatorRequiredError:
+                continue  # it waits for `resume` with any code, which must not prevent the release of a fix
             except (StuckError, row_codec.RowTypeError) as error:
                 check.problems.append(RunProblem(head.info.id, history.escape_surrogates(str(error)), is_stuck))
             else:
@@ -82,8 +84,8 @@ def _check_signals(workflow: AnyWorkflow, entries: Iterable[history.Entry]) -> N
     """Raises StuckError or RowTypeError for a signal that the body could not receive."""
     for entry in entries:
         if entry.kind == "signal":
-            codec = row_codec.get_codec(workflow.get_signal_class(entry.name))
-            stored_values.decode(codec, entry.data, f"the waiting signal {entry.name}")
+            codec = stored_values.get_codec(workflow.get_signal_class(entry.name))
+            codec.decode(entry.data, f"the waiting signal {entry.name}")
 
 
 def replay(workflow: AnyWorkflow, run: store.StoredRun) -> None:
@@ -94,7 +96,5 @@ def replay(workflow: AnyWorkflow, run: store.StoredRun) -> None:
         for entry in run.pending:
             if execution.accepts(entry):
                 execution.apply(entry)
-    except TooManySignalsError:
-        return  # a worker rejects the signal, and the run goes on
     finally:
         execution.close()

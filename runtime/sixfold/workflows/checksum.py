@@ -1,8 +1,8 @@
-"""The checksum of a step's argument or an event, by which a replay notices that the code now passes another value.
+"""The checksums of a step's argument or an event, by which a replay notices that the code now passes another value.
 
-It is the same in each process. It does not depend on the order of sets, dicts and fields, or on the names of classes.
-A field that has its default is left out, so a new field with a default changes nothing. Also left out are encrypted
-fields, and fields whose default factory returns a new id or the time.
+They are the same in each process. They do not depend on the order of sets, dicts and fields, or on the names of classes.
+Each field that may hold its default has a checksum of its own, so such a field can be added or removed, but its value
+cannot change. Encrypted fields are left out.
 """
 
 from __future__ import annotations
@@ -14,12 +14,25 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from sixfold.workflows import stored_values
 from sixfold_events import is_event_class, models
 from sixfold_events.event import get_encrypted_fields
 
-_SCALARS = frozenset({type(None), bool, int, str, bytes})
-_REQUIRED = object()
+_SCALARS = frozenset({type(None), bool, str, bytes})
+_REQUIRED, _VOLATILE = object(), object()
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
+
+FieldChecksums = tuple[tuple[str, int], ...]
+"""Pairs of a field's path, such as `lines.currency`, and a checksum of its values."""
+
+
+class Checksums(NamedTuple):
+    """CRC-32 values."""
+
+    value: int
+    """Without the fields of `defaults`."""
+    defaults: FieldChecksums
+    """For the fields that equal their defaults, or whose default factory returns a new id or the time."""
 
 
 class _Field(NamedTuple):
@@ -27,32 +40,67 @@ class _Field(NamedTuple):
     default: object
 
 
-def compute_checksum(value: object) -> int:
-    """Returns a CRC-32 of `value`."""
-    return zlib.crc32(_encode(_normalize(value)))
+def compute_checksums(value: object) -> Checksums:
+    """Returns the checksums of `value`."""
+    normalizer = _Normalizer()
+    checksum = zlib.crc32(_encode(normalizer.normalize(value, "", ())))
+    return Checksums(checksum, tuple(sorted(normalizer.checksums.items())))
 
 
-def _normalize(value: Any) -> Any:
-    kind: Any = type(value)
-    if kind in _SCALARS:
-        return value
-    if kind is float:  # a field of the type float may hold 1 or 1.0
-        return int(value) if value.is_integer() and abs(value) < 2**63 else value
-    if isinstance(value, list | tuple):
-        return [_normalize(element) for element in value]
-    if isinstance(value, set | frozenset):
-        return sorted(_encode(_normalize(element)) for element in value)
-    if isinstance(value, dict):
-        return sorted(_encode([_normalize(key), _normalize(element)]) for key, element in value.items())
-    if not models.has_fields(kind):
-        return value
-    fields = {
-        name: _normalize(element)
-        for name, default in _list_compared_fields(kind)
-        if (element := getattr(value, name)) != default
-    }
-    extra = getattr(value, "__pydantic_extra__", None)
-    return [fields, _normalize(extra)] if extra else fields
+def list_changed_fields(recorded: FieldChecksums, issued: FieldChecksums) -> list[str]:
+    """Returns the paths that both have, with different checksums."""
+    checksums = dict(recorded)
+    return [path for path, checksum in issued if checksums.get(path, checksum) != checksum]
+
+
+def format_field_values(value: object, path: str) -> list[str]:
+    """Returns the values of a field of `Checksums.defaults` as the text that a history would have for them."""
+    normalizer = _Normalizer()
+    normalizer.normalize(value, "", ())
+    values = normalizer.values[path]
+    return [element.isoformat() if isinstance(element, datetime.date) else str(element) for element in values]
+
+
+class _Normalizer:
+    def __init__(self) -> None:
+        self.checksums: dict[str, int] = {}
+        self.values: dict[str, list[object]] = {}
+
+    def normalize(self, value: Any, path: str, position: tuple[object, ...]) -> Any:
+        """`position` has the indexes and keys that lead to `value`, and `path` the fields."""
+        kind: Any = type(value)
+        if kind in _SCALARS:
+            return value
+        if kind is int:
+            return value if abs(value) < 2**63 else hex(value)
+        if kind is float:  # a field of the type float may hold 1 or 1.0
+            return int(value) if value.is_integer() and abs(value) < 2**63 else value
+        if isinstance(value, list | tuple):
+            return [self.normalize(element, path, (*position, index)) for index, element in enumerate(value)]
+        if isinstance(value, set | frozenset):
+            return sorted(_encode(self.normalize(element, path, position)) for element in value)
+        if isinstance(value, dict):
+            keys = [self.normalize(key, path, position) for key in value]
+            pairs = zip(keys, value.values(), strict=True)
+            return sorted(_encode([key, self.normalize(element, path, (*position, key))]) for key, element in pairs)
+        if kind is datetime.datetime:
+            return value.isoformat()  # MessagePack would drop the offset
+        return self._normalize_record(value, path, position) if models.has_fields(kind) else value
+
+    def _normalize_record(self, value: Any, path: str, position: tuple[object, ...]) -> Any:
+        cls: Any = type(value)
+        fields = {}
+        for name, default in _list_compared_fields(cls):
+            element, field_path = getattr(value, name), f"{path}.{name}".removeprefix(".")
+            normalized = self.normalize(element, field_path, position)
+            if default is not _VOLATILE and element != default:
+                fields[name] = normalized
+                continue
+            checksum = self.checksums.get(field_path, 0) + zlib.crc32(_encode([position, normalized]))
+            self.checksums[field_path] = checksum % 2**32  # a sum does not depend on the order
+            self.values.setdefault(field_path, []).append(element)
+        extra = getattr(value, "__pydantic_extra__", None)
+        return [fields, self.normalize(extra, path, position)] if extra else fields
 
 
 @functools.lru_cache(1024)
@@ -64,13 +112,8 @@ def _list_compared_fields(cls: type) -> list[_Field]:
             continue
         if info.get_default is None:
             fields.append(_Field(info.name, _REQUIRED))
-        elif not _is_volatile(first := info.get_default(), info.get_default()):
-            fields.append(_Field(info.name, first))
+        else:
+            fields.append(
+                _Field(info.name, _VOLATILE if stored_values.has_volatile_default(info) else info.get_default())
+            )
     return fields
-
-
-def _is_volatile(first: object, second: object) -> bool:
-    """Whether two results of a default factory show that a replay would get another one."""
-    if first is second:
-        return False
-    return first != second or isinstance(first, datetime.date | float) or (type(first) in (int, str) and bool(first))

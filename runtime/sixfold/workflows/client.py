@@ -5,18 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import datetime
 import re
-from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, get_args
-
-import msgspec
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, cast, get_args, overload
 
 from sixfold import clock as clocks
 from sixfold import errors, row_codec
+from sixfold.bus import reader as topic_reader
 from sixfold.bus.base import Bus, BusUnavailableError, Position, TopicPartition, UnknownTopicError
 from sixfold.publisher import Publisher
-from sixfold.workflows import failures, inbox, store, stored_values, timeline
+from sixfold.workflows import failures, inbox, redrive, store, stored_values, timeline
 from sixfold.workflows.history import Entry, Failure
+from sixfold.workflows.redrive import RunNotResumableError
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
 from sixfold_events import AnyEvent, DecodeError, Event
@@ -27,10 +28,13 @@ if TYPE_CHECKING:
     from sixfold.workflows.declaration import Workflow
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 _POLL_S_MIN, _POLL_S_MAX = 0.005, 1.0
 """Intervals at which a handle checks whether a worker has handled its messages."""
+_WATCH_S_MAX = 0.25
+"""Longest interval at which a handle looks for a reply or a state."""
 _RECHECK_S = 30.0
 """Interval at which `result` reads the run without a notification, because Kafka can lose the last records."""
 _FIRST_READ_S = 5.0
@@ -66,7 +70,19 @@ class RunCancelledError(RunError):
 
 
 class RunStuckError(RunError):
-    """A run cannot continue with the current code. It can still complete after a fix."""
+    """A run waits for a fix of its code, or for an operator. It can still complete."""
+
+
+class RunEndedError(RunError):
+    """A run has ended, so it does not receive a signal, reply to it, or reach a state."""
+
+
+class Resumption(NamedTuple):
+    """What `Client.resume_failed_runs` has done with one run."""
+
+    run_id: str
+    problem: str
+    """Why the run cannot continue; empty if the request is stored."""
 
 
 class WorkflowClient:
@@ -89,11 +105,12 @@ class WorkflowClient:
         self.status_registry = TypeRegistry([inbox.get_status_class(name)])
         self.around_wait = around_wait
         self._bus = bus
+        self._clock = clock
         self._publisher = publisher
 
-    async def send(self, run_id: str, kind: inbox.MessageKind, name: str = "", data: bytes = b"") -> Position:
-        """Stores a message in the inbox."""
-        message = inbox.get_message_class(self.name)(run_id=run_id, kind=kind, name=name, data=data)
+    async def send(self, run_id: str, kind: inbox.MessageKind, **fields: Any) -> Position:
+        """Stores a message with the `fields` of `inbox.Message` in the inbox."""
+        message = inbox.get_message_class(self.name)(run_id=run_id, kind=kind, **fields)
         try:
             (position,) = await self._publisher.publish(message)
         except UnknownTopicError as error:
@@ -105,6 +122,47 @@ class WorkflowClient:
         """Whether a worker has committed the message at `position`."""
         offsets = await self._bus.committed(self.name)
         return offsets.get(TopicPartition(position.topic, position.partition), 0) > position.offset
+
+    async def check_redrive(self, workflow: str, run: StoredRun) -> None:
+        """Raises RunNotResumableError unless a failed run of `workflow` and its failed children can continue."""
+        for command in redrive.plan(run.entries).children:
+            child = await store.RunReader(self._bus, self._clock, command.name).read_run(command.run_id)
+            parent = inbox.Parent(workflow=workflow, run_id=run.info.id, history_id=run.seed, number=command.number)
+            prefix = f"its child {command.name}/{command.run_id}"
+            if child is None or child.info.parent != parent or child.info.status == "cancelled":
+                raise RunNotResumableError(f"{prefix} was cancelled, has expired, or could not start")
+            try:
+                if child.info.status == "failed":
+                    await self.check_redrive(command.name, child)
+            except RunNotResumableError as error:
+                raise RunNotResumableError(f"{prefix} cannot continue: {error}") from None
+
+    async def find_run(self, run_id: str, start_topic: str) -> RunInfo | None:
+        """Reads a run. If it has not started, waits until the workers have handled the starts that are on the way."""
+        info = await self.reader.read_info(run_id)
+        for group, topic in (
+            (self.name + inbox.ROUTER_SUFFIX, start_topic),
+            (self.name, self.name + inbox.INBOX_SUFFIX),
+        ):
+            if info is not None:
+                break
+            count = (await self._bus.count_partitions([topic])).get(topic, 0)
+            ends = await topic_reader.end_offsets(self._bus, (TopicPartition(topic, number) for number in range(count)))
+            for delay_s in _iter_delays_s(_POLL_S_MAX):
+                await asyncio.sleep(delay_s)
+                committed = await self._bus.committed(group)
+                info = await self.reader.read_info(run_id)
+                if info is not None or all(committed.get(partition, 0) >= end for partition, end in ends.items()):
+                    break
+        return info
+
+
+def _iter_delays_s(delay_s_max: float) -> Iterator[float]:
+    """Yields the waits before the checks of a poll, without an end. The first is 0."""
+    delay_s = 0.0
+    while True:
+        yield delay_s
+        delay_s = min(max(2 * delay_s, _POLL_S_MIN), delay_s_max)
 
 
 async def open_workflow(process: Process, name: str) -> WorkflowClient:
@@ -139,6 +197,30 @@ async def list_runs(
         if len(runs) == limit:
             break
     return runs
+
+
+async def resume_failed_runs(
+    client: WorkflowClient, since_ms: int, until_ms: int | None = None
+) -> AsyncIterator[tuple[RunControl, str]]:
+    """Resumes the runs that have failed in a period. Yields each with the reason why it cannot continue, if any."""
+    if until_ms is not None and until_ms <= since_ms:
+        raise errors.UsageError("the end of the period is not after its start; exchange them")
+    async for info in client.reader.iter_runs():
+        if info.status == "failed" and info.ended_ms >= since_ms and (until_ms is None or info.ended_ms < until_ms):
+            run, problem = RunControl(client, info.id), ""
+            try:
+                if not await run.resume():
+                    continue  # somebody else was faster
+            except (RunNotResumableError, RunNotFoundError) as error:
+                problem = str(error)
+            yield run, problem
+
+
+def to_ms(name: str, moment: datetime.datetime) -> int:
+    """Returns the time of the parameter `name` in Unix milliseconds. Raises UsageError."""
+    if not isinstance(moment, datetime.datetime) or moment.utcoffset() is None:
+        raise errors.UsageError(f"{name} is {moment!r}, expected a datetime with a zone, for example datetime.UTC")
+    return round(moment.timestamp() * 1000)
 
 
 async def _iter_stuck(reader: store.RunReader, prefix: str, after: str | None) -> AsyncIterator[RunInfo]:
@@ -176,7 +258,7 @@ class RunControl:
             return await self._read_after_sent()
 
     async def history(self) -> list[Entry]:
-        """Returns the entries since the start or the last `run.again`, oldest first. Values are MessagePack."""
+        """Returns the entries since the start or the last `run.again`, oldest first. Values are encoded."""
         return (await self.read()).entries
 
     async def read(self) -> StoredRun:
@@ -192,7 +274,26 @@ class RunControl:
         state = (await self.describe()).state
         if name not in state:
             raise errors.unknown_name_error("state", name, state, f"{self._label} has set {', '.join(state) or 'none'}")
-        return msgspec.msgpack.decode(state[name])
+        return state[name]
+
+    async def wait_for_state(
+        self, name: str, until: Callable[[Any], object] | None = None, *, timeout_s: float | None = TIMEOUT_S
+    ) -> Any:
+        """Waits until the run has set the state `name` to a value for which `until` is true, and returns that value.
+
+        It reads the run up to four times a second, so it can miss a value that the run replaces sooner. An id that is
+        unknown is awaited too. Raises RunEndedError, RunStuckError, and RunTimeoutError after `timeout_s`.
+        """
+        info: RunInfo | None = None
+        async with self._limit_wait(timeout_s, lambda: info, f"has not reached the state {name!r}"):
+            for delay_s in _iter_delays_s(_WATCH_S_MAX):
+                await asyncio.sleep(delay_s)
+                with contextlib.suppress(RunNotFoundError):
+                    info = await self._read_after_sent()
+                    if name in info.state and (until is None or until(info.state[name])):
+                        return info.state[name]
+                    self._check_running(info, f"it does not reach the state {name!r}")
+        raise AssertionError
 
     async def cancel(self) -> bool:
         """Requests that the body gets CancelledError, and does not wait for it. Returns False if the run has ended.
@@ -202,27 +303,58 @@ class RunControl:
         return await self._send_unless_ended("cancel")
 
     async def terminate(self) -> bool:
-        """Ends the run as cancelled without running its code, so nothing is undone. Returns False if it has ended."""
+        """Ends the run as cancelled without running its code, so nothing is undone.
+
+        A failed run becomes cancelled too, so that it cannot be resumed. Returns False if it has ended otherwise.
+        """
         return await self._send_unless_ended("terminate")
 
-    async def resume(self) -> bool:
-        """Makes a stuck run try again with the code of its worker. Returns False if the run is not stuck."""
-        is_stuck = (await self.describe()).status == "stuck"
-        if is_stuck:
-            await self._send("resume")
-        return is_stuck
+    async def resume(self, *, version: int | None = None) -> bool:
+        """Makes a stuck run try again, or a failed run continue from its failed step. Returns False for other runs.
+
+        A step for which the run needs an operator is repeated, with the same `ctx.event_id`. `version` becomes the
+        `run.version` of a stuck run, if the code can replay its history with it. Raises RunNotResumableError if a
+        failed run has had effects since its failure, such as a compensation, or is a child.
+        """
+        if version is not None and (type(version) is not int or version < 1):
+            raise errors.UsageError(f"version is {version!r}, expected a whole number from 1")
+        info = await self.describe()
+        if info.status == "failed":
+            if version is not None:
+                raise errors.UsageError(f"{self._label} has failed, and only a stuck run can get another version")
+            await self._check_resumable(info)
+        elif info.status != "stuck":
+            return False
+        await self._send("resume", number=version or 0)
+        return True
+
+    async def _check_resumable(self, info: RunInfo) -> None:
+        prefix = f"{self._label} cannot be resumed"
+        if info.parent is not None:
+            parent = f"{info.parent.workflow}/{info.parent.run_id}"
+            raise RunNotResumableError(f"{prefix} alone, because its parent has got its error; resume {parent}")
+        try:
+            await self._client.check_redrive(self._client.name, await self.read())
+        except RunNotResumableError as error:
+            raise RunNotResumableError(f"{prefix}: {error}") from None
+
+    def _check_running(self, info: RunInfo, consequence: str) -> None:
+        if info.status == "stuck":
+            raise RunStuckError(f"{self._label} is stuck, so {consequence} now: {timeline.format_summary(info)}", info)
+        if info.has_ended and not info.may_restart:
+            raise RunEndedError(f"{self._label} has ended as {info.status}, so {consequence}", info)
 
     async def _send_unless_ended(self, kind: inbox.MessageKind) -> bool:
         info = await self._client.reader.read_info(self.id)
         if info is None and (self.sent.start is None or await self._client.is_handled(self.sent.start)):
             info = await self.describe()
-        if info is not None and info.has_ended:
+        if info is not None and info.has_ended and (kind, info.status) != ("terminate", "failed"):
             return False
         await self._send(kind)
         return True
 
-    async def _send(self, kind: inbox.MessageKind, name: str = "", data: bytes = b"") -> Position:
-        position = await self._client.send(self.id, kind, name, data)
+    async def _send(self, kind: inbox.MessageKind, **fields: Any) -> Position:
+        position = await self._client.send(self.id, kind, **fields)
         self.sent.last = max(position, self.sent.last or position)
         return position
 
@@ -243,7 +375,9 @@ class RunControl:
         return info
 
     @contextlib.asynccontextmanager
-    async def _limit_wait(self, timeout_s: float | None, get_info: Callable[[], RunInfo | None]) -> AsyncIterator[None]:
+    async def _limit_wait(
+        self, timeout_s: float | None, get_info: Callable[[], RunInfo | None], lack: str = "has not ended"
+    ) -> AsyncIterator[None]:
         timeout = asyncio.timeout(timeout_s)
         try:
             with self._client.around_wait():
@@ -253,7 +387,7 @@ class RunControl:
             if not timeout.expired():
                 raise
             if (info := get_info()) is not None and info.status == "running":
-                problem = f"{self._label} has not ended; it waits for {timeline.format_waiting(info)}"
+                problem = f"{self._label} {lack}; it waits for {timeline.format_waiting(info)}"
             else:
                 problem = f"no response for {self._label}; check the bus and the workers with `sixfold status`"
             raise RunTimeoutError(f"after {timeout_s:g} s, {problem}") from None
@@ -284,7 +418,7 @@ class RunHandle(RunControl, Generic[R]):
             )
         handle = cls(client, workflow, workflow.get_run_id(event))
         handle._subscription = client.watcher.subscribe(handle.id)
-        handle.sent.start = await handle._send("start", event.__event__.type, workflow.encode_event(event))
+        handle.sent.start = await handle._send("start", name=event.__event__.type, data=workflow.encode_event(event))
         return handle
 
     async def is_duplicate(self) -> bool:
@@ -299,8 +433,47 @@ class RunHandle(RunControl, Generic[R]):
     async def signal(self, event: AnyEvent) -> None:
         """Sends an event of `signals=` to the run alone, not to the event's topic. Returns when it is stored.
 
-        A signal waits for a run that has not started. A run that has ended ignores it.
+        Raises RunEndedError or RunNotFoundError, and sends nothing, if the run has ended or does not exist. A type of
+        `signal_with_start` starts a run instead, unless the last one has failed. If the run ends before it receives the
+        signal, `unreceived_signals` has it; `request` reports that too.
         """
+        await self._send_signal(event, is_request=False)
+
+    @overload
+    async def request(self, event: AnyEvent, reply_type: type[T], *, timeout_s: float | None = ...) -> T: ...
+
+    @overload
+    async def request(self, event: AnyEvent, reply_type: Any = ..., *, timeout_s: float | None = ...) -> Any: ...
+
+    async def request(self, event: AnyEvent, reply_type: Any = Any, *, timeout_s: float | None = TIMEOUT_S) -> Any:
+        """Sends a signal, and returns the value that the body passes to `run.reply`, as Temporal's update does.
+
+        A model or an enum in the value needs `reply_type`. Raises the errors of `signal`, and RunEndedError if the run
+        ends without a reply. That error, RunStuckError and RunTimeoutError leave the signal with the run, which
+        may still receive it, so do not send it again blindly.
+        """
+        codec, reader = stored_values.get_codec(reply_type), self._client.reader
+        offset = (await self._send_signal(event, is_request=True)).offset
+        info: RunInfo | None = None
+        async with self._limit_wait(timeout_s, lambda: info, "has the signal, but has not replied"):
+            for delay_s in _iter_delays_s(_WATCH_S_MAX):
+                await asyncio.sleep(delay_s)
+                info = await reader.read_info(self.id)
+                if (data := await reader.read_reply(self.id, offset)) is not None:
+                    return codec.decode(data, f"the reply of {self._label}")
+                if info is not None and info.offset >= offset:
+                    self._check_running(info, "it keeps the signal, and does not reply")
+        raise AssertionError
+
+    async def unreceived_signals(self) -> list[Any]:
+        """Returns the signals that the run has not received, oldest first. It includes those from after its end."""
+        await self.describe()
+        return [
+            stored_values.get_codec(self._workflow.get_signal_class(entry.name)).decode(entry.data, "a signal")
+            for entry in await self._client.reader.read_unreceived_signals(self.id)
+        ]
+
+    async def _send_signal(self, event: AnyEvent, *, is_request: bool) -> Position:
         signal = cast("Event", event)
         if type(signal) not in self._workflow.signals:
             names = ", ".join(cls.__name__ for cls in self._workflow.signals) or "none"
@@ -310,7 +483,22 @@ class RunHandle(RunControl, Generic[R]):
         if (run_id := self._workflow.get_run_id(signal)) != self.id:
             id_field = self._workflow.by[type(signal)]
             raise errors.UsageError(f"expected {self.id!r} in the signal's field {id_field}, found {run_id!r}")
-        await self._send("signal", signal.__event__.type, self._workflow.encode_event(signal))
+        data = self._workflow.encode_event(signal)
+        await self._check_receiver(can_start=type(signal) in self._workflow.signal_with_start)
+        return await self._send("signal", name=signal.__event__.type, data=data, is_request=is_request)
+
+    async def _check_receiver(self, *, can_start: bool) -> None:
+        """Raises unless the run is open, or a message that is still on the way may open it."""
+        is_handled = self.sent.last is None or await self._client.is_handled(self.sent.last)
+        info = await self._client.reader.read_info(self.id)
+        if info is None and (can_start or not is_handled):
+            return
+        if info is None or (info.has_ended and not is_handled):
+            async with self._limit_wait(TIMEOUT_S, lambda: None):
+                await self._client.find_run(self.id, self._workflow.on.__event__.topic)
+                info = await self._read_after_sent()
+        if info.has_ended and not info.may_restart and not (can_start and info.status != "failed"):
+            raise RunEndedError(f"{self._label} has ended as {info.status}, so the signal was not sent", info)
 
     async def result(self, *, timeout_s: float | None = TIMEOUT_S) -> R:
         """Waits until the run ends, also across `run.again` and restarts of workers, and returns its result.
@@ -360,7 +548,7 @@ class RunHandle(RunControl, Generic[R]):
 
     def _decode_result(self, data: bytes) -> R:
         try:
-            return cast("R", stored_values.decode(self._workflow.result_codec, data, f"the result of {self._label}"))
+            return cast("R", self._workflow.result_codec.decode(data, f"the result of {self._label}"))
         except row_codec.RowTypeError as error:
             raise row_codec.RowTypeError(f"{error}, or use the same version of the workflow as its workers") from error
 
@@ -369,6 +557,6 @@ class RunHandle(RunControl, Generic[R]):
             return RunCancelledError(f"{self._label} was cancelled", info)
         failure = info.failure or Failure("UnknownError", "")
         if info.status == "stuck":
-            return RunStuckError(f"{self._label} is stuck until its code is fixed: {failure.message}", info)
+            return RunStuckError(f"{self._label} is stuck: {failure.message}", info)
         declared = failures.to_declared_error(failure, self._workflow.raises)
         return declared or RunFailedError(f"{self._label} has failed: {failure}", info)

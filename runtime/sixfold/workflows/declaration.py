@@ -7,19 +7,21 @@ import functools
 import inspect
 import re
 import typing
+import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, Never, ParamSpec, TypeVar
 
 import msgspec.inspect
 
-from sixfold import errors, functions, handler_types, row_codec
-from sixfold.functions import FunctionDefinitionError, Opener, Retry, format_callable, to_tuple
-from sixfold.row_codec import Codec
-from sixfold.workflows import determinism, stored_values
+from sixfold import errors, filters, functions, handler_types, row_codec
+from sixfold.bus.base import Start
+from sixfold.functions import FunctionDefinitionError, Hook, Opener, Retry, StartName, format_callable, to_tuple
+from sixfold.workflows import determinism, stored_values, value_types
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import VALUE_BYTES_MAX
-from sixfold_events import AnyEvent, Event, is_event_class, models
+from sixfold.workflows.stored_values import Codec
+from sixfold_events import AnyEvent, Event, EventDefinitionError, instances, is_event_class, models
 from sixfold_events.event import EVENT_CLASS_HINT, get_encrypted_fields, get_key
 
 P = ParamSpec("P")
@@ -52,24 +54,20 @@ class Step(Generic[P, R]):
         determinism.reject_in_body(f"the step {self.name} was called directly", "use `await run.step(STEP, argument)`")
         return self.handler(*args, **kwargs)
 
-    def build_arguments(self, data: bytes, ctx: object) -> list[Any]:
-        """Returns the handler's arguments for the encoded argument `data`, which may be empty. Raises RowTypeError."""
+    def build_arguments(self, data: bytes) -> list[Any]:
+        """Returns the handler's arguments before its context. The encoded `data` may be empty. Raises RowTypeError."""
         arguments = []
         if self.takes_argument and data:
-            arguments = [stored_values.decode(self.argument_codec, data, "its stored argument")]
+            arguments = [self.argument_codec.decode(data, "its stored argument")]
         elif self.needs_argument:
             raise row_codec.RowTypeError("it was called without an argument; give its parameter a default")
         elif self.takes_argument:
             arguments = [self.default_argument]
-        return [*arguments, ctx] if self.takes_context else arguments
+        return arguments
 
     @property
     def needs_argument(self) -> bool:
         return self.takes_argument and self.default_argument is inspect.Parameter.empty
-
-    def encode_result(self, result: object) -> bytes:
-        """Raises RowValueError if `result` does not have the annotated type, or is too large."""
-        return encode_value(self.result_codec, result, f"the result of the step {self.name}")
 
 
 AnyStep = Step[..., Any]
@@ -89,6 +87,14 @@ class Workflow(Generic[E, R]):
     """By name."""
     signals: tuple[type[Event], ...]
     """Event types that `run.receive` may wait for."""
+    signal_with_start: tuple[type[Event], ...]
+    """Those of `signals` that start a run if their id has no open one. Its start event has only the id and defaults."""
+    start: Start | None
+    """Where it first reads the topics of `on` and `signals`. With None, it stops if they have events that start runs."""
+    filter: tuple[filters.Pattern, ...]
+    """A published event of the type `on` starts a run if it matches one of these, or if there are none."""
+    around: tuple[Hook, ...]
+    """Hooks that run around each attempt of a step, with its argument and its context."""
     emits: tuple[type[Event], ...]
     raises: tuple[type[Exception], ...]
     """Expected errors. A step that raises one is not retried, and the body gets it as this class. If one leaves the
@@ -114,6 +120,10 @@ class Workflow(Generic[E, R]):
     @functools.cached_property
     def checker(self) -> determinism.Checker:
         return determinism.Checker(self._steps_by_handler)
+
+    @property
+    def has_plain_steps(self) -> bool:
+        return not all(functions.is_async(declared.handler) for declared in self.steps.values())
 
     def find_step(self, target: object) -> AnyStep | None:
         """Returns the declared step for a `Step` or its handler; None if there is none."""
@@ -146,7 +156,19 @@ class Workflow(Generic[E, R]):
 
     def encode_event(self, event: Event) -> bytes:
         """Returns a start event or a signal as `Entry.data`. Raises RowValueError if it cannot be stored."""
-        return encode_value(row_codec.get_codec(type(event)), event, f"the event {type(event).__name__}")
+        return encode_value(stored_values.get_codec(type(event)), event, f"the event {type(event).__name__}")
+
+    def create_start_event(self, run_id: str) -> Event:
+        """Returns the event with which a signal of `signal_with_start` starts a run."""
+        fields, id_field = value_types.index_fields(self.on), self.by[self.on]
+        values = {name: field.info.get_default() for name, field in fields.items() if field.info.get_default}
+        (id_type,) = fields[id_field].types.classes
+        event: Event = instances.construct(self.on, values | {id_field: id_type(run_id)}, fields.keys() - {id_field})
+        return event
+
+    def starts_on_signal(self, event_type: str) -> bool:
+        """Whether `signal_with_start` has this type."""
+        return any(cls.__event__.type == event_type for cls in self.signal_with_start)
 
     def is_retryable(self, error: BaseException) -> bool:
         """Whether another attempt may follow after a step raised `error`."""
@@ -157,12 +179,21 @@ AnyWorkflow = Workflow[Any, Any]
 
 
 def encode_value(codec: Codec[Any], value: object, description: str) -> bytes:
-    """Encodes a value for a history. Raises RowValueError, whose message starts with `description`."""
+    """Encodes a value for a history. Raises RowValueError, also if it does not have the type of `codec`."""
+    data = encode_any_value(codec, value, description)
+    try:
+        codec.decode(data, description)
+    except row_codec.RowTypeError as error:
+        raise row_codec.RowValueError(str(error)) from error
+    return data
+
+
+def encode_any_value(codec: Codec[Any], value: object, description: str) -> bytes:
+    """As `encode_value`, but accepts a value of another type."""
     try:
         data = codec.encode(value)
     except row_codec.RowValueError as error:
-        problem = str(error).replace("declare its type, as in tables={NAME: TYPE}", "annotate its type")
-        raise row_codec.RowValueError(f"{description}: {problem}") from error
+        raise row_codec.RowValueError(f"{description}: {error}") from error
     if len(data) > VALUE_BYTES_MAX:
         raise row_codec.RowValueError(
             f"{description} has {len(data):,} bytes, expected at most {VALUE_BYTES_MAX:,}; store large data elsewhere "
@@ -185,7 +216,7 @@ def step(
 
     The handler is async, or plain and runs in a thread. Both parameters are optional; a single one is the context if it
     is named `ctx` or annotated as `StepContext`. The argument and the result are stored with their annotated types, and
-    may have 500 kB each. Without an annotation, only the types of MessagePack work.
+    may have 500 kB each. A model, a named tuple or an enum needs its annotation; plain data does not.
 
     Raises FunctionDefinitionError for invalid options, and for types that cannot be stored.
     """
@@ -227,6 +258,10 @@ def workflow(
     by: str | Mapping[type[Any], str] | None = None,
     steps: Sequence[Callable[..., Any]] = (),
     signals: type[AnyEvent] | Sequence[type[AnyEvent]] = (),
+    signal_with_start: type[AnyEvent] | Sequence[type[AnyEvent]] = (),
+    start: Start | StartName | datetime.datetime | None = None,
+    filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (as for functions)
+    around: Hook | Sequence[Hook] = (),
     emits: type[AnyEvent] | Sequence[type[AnyEvent]] = (),
     raises: type[Exception] | Sequence[type[Exception]] = (),
     children: Sequence[AnyWorkflow] = (),
@@ -248,6 +283,8 @@ def workflow(
     - `on`: by default the annotation of the body's first parameter.
     - `by`: one field name for all types, or a mapping as in `{OrderPlaced: "id", OrderApproved: "order_id"}`. A type
       without an entry uses the field of its `key=`.
+    - `signal_with_start`: these types need not be listed in `signals` too.
+    - `start`: "earliest", "latest" or a time with a zone.
 
     The body is replayed from its history, so it must be deterministic: I/O belongs in steps. Raises
     FunctionDefinitionError if the declaration contradicts itself. Warns with DeterminismWarning about calls in the body
@@ -261,7 +298,8 @@ def workflow(
         if not inspect.iscoroutinefunction(body) or not functions.accepts_arguments(body, 2):
             raise FunctionDefinitionError(f"{workflow_name}: expected `async def` with the parameters (event, run)")
         trigger = _select_trigger(workflow_name, body, on)
-        signal_types = _to_event_classes(workflow_name, "signals", signals)
+        starting_types = _to_event_classes(workflow_name, "signal_with_start", signal_with_start)
+        signal_types = _to_event_classes(workflow_name, "signals", [*to_tuple(signals), *starting_types])
         result_annotation = handler_types.get_signature(body).return_annotation
         declared = Workflow(
             name=workflow_name,
@@ -270,6 +308,10 @@ def workflow(
             by=_select_id_fields(workflow_name, (trigger, *signal_types), by),
             steps=_index_steps(workflow_name, to_tuple(steps)),
             signals=signal_types,
+            signal_with_start=starting_types,
+            start=None if start is None else functions.parse_start(start),
+            filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
+            around=to_tuple(around),
             emits=_to_event_classes(workflow_name, "emits", emits),
             raises=to_tuple(raises),
             children=to_tuple(children),
@@ -284,6 +326,10 @@ def workflow(
             raise FunctionDefinitionError(f"{workflow_name}: {problem}")
         for cls in declared.by:
             _build_codec(f"{workflow_name}: the event {cls.__name__}", body, cls)
+        if problem := _find_signal_with_start_problem(declared):
+            raise FunctionDefinitionError(f"{workflow_name}: signal_with_start= {problem}")
+        functions.check_filter(workflow_name, declared.filter, [declared.on])
+        functions.check_hooks(workflow_name, declared.around, is_plain=declared.has_plain_steps)
         declared.checker.inspect_body(body)
         return declared
 
@@ -314,7 +360,7 @@ def _split_parameters(
 def _build_codec(owner: str, handler: Callable[..., Any], annotation: Any) -> Codec[Any]:
     """Returns the codec for an annotation of `handler`. Raises FunctionDefinitionError."""
     if annotation is inspect.Signature.empty:
-        return row_codec.get_codec(Any)
+        return stored_values.get_codec(Any)
     try:
         hint = handler_types.resolve_annotation(annotation, handler, include_extras=True)
     except Exception as error:
@@ -322,17 +368,22 @@ def _build_codec(owner: str, handler: Callable[..., Any], annotation: Any) -> Co
             f"{owner} has a type that cannot be evaluated ({error}); define or import the type before the function"
         ) from error
     try:
-        codec = row_codec.get_codec(None if hint in (Never, typing.NoReturn) else hint)
-    except (row_codec.RowTypeError, TypeError) as error:
+        models.check(hint)
+        codec = stored_values.get_codec(None if hint in (Never, typing.NoReturn) else hint)
+        problem = _find_type_problem(hint, set())
+    except (EventDefinitionError, TypeError, NameError) as error:
         raise FunctionDefinitionError(f"{owner} cannot be stored: {error}") from error
-    if problem := _find_type_problem(hint, set()):
+    if problem:
         raise FunctionDefinitionError(f"{owner} cannot be stored: {problem}")
     return codec
 
 
 def _find_type_problem(hint: Any, visited: set[type]) -> str:
-    """Says why a history cannot hold values of a type that the codec accepts; empty if it can."""
+    """Says why a history cannot hold values of a type; empty if it can."""
     parts: Sequence[Any] = typing.get_args(hint)
+    cls = typing.get_origin(hint) or hint
+    if isinstance(cls, type) and cls.__module__ == "collections":
+        return f"a history has no {cls.__name__}; use a dict or a list"
     if isinstance(hint, type) and hint not in visited:
         visited.add(hint)
         if is_event_class(hint) and (encrypted := get_encrypted_fields(hint)):
@@ -444,7 +495,10 @@ def _find_option_problem(declared: AnyWorkflow) -> str:
     if not isinstance(declared.retention, datetime.timedelta) or declared.retention <= datetime.timedelta(0):
         return f"retention is {declared.retention!r}, expected a positive timedelta"
     if declared.on in declared.signals:
-        return f"{declared.on.__name__} is in on= and in signals=; an event either starts a run or is a signal"
+        return (
+            f"{declared.on.__name__} is in on= and in signals=; an event either starts a run or is a signal. To let "
+            "it do both, list it in signal_with_start=, and give on= a type of its own"
+        )
     return ""
 
 
@@ -465,4 +519,22 @@ def _find_list_problem(declared: AnyWorkflow) -> str:
         for name in names:
             if names.count(name) > 1:
                 return f"{option}= has the name {name!r} a second time, but a history knows only names; rename one"
+    return ""
+
+
+def _find_signal_with_start_problem(declared: AnyWorkflow) -> str:
+    if not declared.signal_with_start:
+        return ""
+    fields, id_field = value_types.index_fields(declared.on), declared.by[declared.on]
+    for name, declared_field in fields.items():
+        if name != id_field and declared_field.info.get_default is None:
+            return f"creates a {declared.on.__name__} from the run's id alone; give its field {name} a default"
+    id_types = fields[id_field].types.classes
+    for cls in declared.signal_with_start:
+        is_same = value_types.index_fields(cls)[declared.by[cls]].types.classes == id_types
+        if not is_same or id_types not in ({str}, {int}, {uuid.UUID}):
+            return (
+                f"copies {cls.__name__}.{declared.by[cls]} to {declared.on.__name__}.{id_field}; give both the same "
+                "type: str, int or UUID"
+            )
     return ""

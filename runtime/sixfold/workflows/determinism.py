@@ -52,7 +52,7 @@ _ADVICE_BY_MODULE = {"secrets": _IO, "subprocess": _IO, "_posixsubprocess": _IO,
 _SHARED_GENERATOR = random.random.__self__  # type: ignore[attr-defined]
 _EXEMPT_MODULES = (
     *("logging", "structlog", "warnings", "_py_warnings", "traceback", "linecache", "importlib", "_frozen_importlib"),
-    *("zoneinfo", "sixfold.workflows.checksum", "sixfold.row_codec"),
+    *("zoneinfo", "sixfold.workflows.checksum", "sixfold.workflows.stored_values"),
 )
 """What these modules call does not decide what a run does."""
 

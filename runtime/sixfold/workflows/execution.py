@@ -13,16 +13,29 @@ from typing import Any
 import msgspec
 
 from sixfold import errors, row_codec
-from sixfold.workflows import failures, history
+from sixfold.workflows import checksum, failures, history
 from sixfold.workflows.declaration import AnyWorkflow, encode_value
 from sixfold.workflows.determinism import DeterminismWarning
-from sixfold.workflows.failures import ChangedCodeError, StuckError, TooManySignalsError
+from sixfold.workflows.failures import (
+    Again,
+    ChangedCodeError,
+    OperatorRequiredError,
+    StuckError,
+    UnfinishedCompensationError,
+)
 from sixfold.workflows.history import Action, Command, Entry, Outcome, Waiting
 from sixfold.workflows.loop import bug_error
 from sixfold.workflows.operations import Operations
-from sixfold.workflows.run import Again, Run, call_body
+from sixfold.workflows.run import Run, call_body
 
 _CANCEL_ROUNDS_MAX = 100
+_UNFINISHED_STEPS_MAX = 100
+_DISTINCTIVE_CHARS_MIN = 8
+"""A shorter text could be in another value by chance."""
+_DEFAULT_ADVICE = (
+    "if its default has changed, pass the old one. If it has a default factory, pass a value from run.uuid(), run.now() "
+    "or a step"
+)
 HAS_TIMEOUT_BUG = sys.version_info < (3, 11, 3)
 """Whether `asyncio.timeout` raises CancelledError in a task that was cancelled before, as a failed task group cancels
 its parent (CPython's gh-102780). Debian 12 has such a Python."""
@@ -39,7 +52,7 @@ class Execution:
         self.outcome: Outcome | None = None
         """Set when the run has ended. The last command is then `end`, and nothing is open."""
         self._workflow = workflow
-        self._operations = Operations(run_id)
+        self._operations = Operations(run_id, workflow.raises)
         self._loop = self._operations.loop
         self._run = Run(workflow, run_id, seed, self._operations)
         self._main: asyncio.Task[Any] | None = None
@@ -47,6 +60,9 @@ class Execution:
         self._is_cancel_requested = False
         self._closing_tasks: list[asyncio.Task[Any]] = []
         """The tasks that close async generators."""
+        self._unfinished_steps: list[str] = []
+        self._changed_values: dict[bytes, str] = {}
+        """Default values that an emitted event has in this replay and did not have before, each with its field."""
         self._finalizer = weakref.finalize(self, self._loop.close)
 
     @property
@@ -67,9 +83,19 @@ class Execution:
         return self._operations.open
 
     @property
-    def state(self) -> Mapping[str, bytes]:
-        """The values of `run.set_state`, as MessagePack. It is a copy."""
-        return dict(self._operations.state)
+    def buffered_signals(self) -> int:
+        """Number of the signals in the history that the code has not received."""
+        return len(self._operations.signals)
+
+    @property
+    def replies(self) -> Mapping[int, bytes]:
+        """The encoded values of `run.reply` after the last entry, by `Entry.request_offset`."""
+        return self._operations.replies
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """The values of `run.set_state`, as JSON types. It is a copy."""
+        return {name: msgspec.msgpack.decode(data) for name, data in self._operations.state.items()}
 
     def accepts(self, entry: Entry) -> bool:
         """False for a repeated or outdated message, which must not enter the history."""
@@ -87,24 +113,20 @@ class Execution:
     def apply(self, entry: Entry) -> list[Action]:
         """Continues the run with a new entry that it `accepts`. Sets `entry.commands`, and returns what to execute.
 
-        Raises StuckError if the code has a bug or exceeds a limit; keep the entry and apply it again after a fix. Raises
-        TooManySignalsError, after which the execution is unchanged.
+        Raises StuckError if the code has a bug or exceeds a limit; keep the entry and apply it again after a fix.
         """
         if not self.accepts(entry):
             raise ValueError(f"the run does not wait for {_describe_entry(entry)}; call accepts() first")
-        if entry.kind == "signal" and len(self._operations.signals) >= history.SIGNALS_MAX:
-            raise TooManySignalsError(
-                f"{self._workflow.name}: the run {self._run.id!r} has {history.SIGNALS_MAX:,} signals that it has not "
-                f"received, so it rejects this {entry.name}; send it again later"
-            )
         try:
-            actions = self._advance(entry)
+            actions = self._advance_compensation(entry) if self._fails_compensation(entry) else self._advance(entry)
             commands = tuple(action.command for action in actions)
             self._check_limits(commands)
+            self._check_changed_values(actions)
         except BaseException:
             self.close()
             raise
-        entry.commands = commands
+        entry.commands, entry.received = commands, tuple(self._operations.received)
+        entry.unfinished_steps = tuple(self._unfinished_steps[:_UNFINISHED_STEPS_MAX])
         for task, error in self._loop.take_new_unretrieved_errors():
             self._run.log.warning(
                 "a task has failed, and the body has not retrieved its error; await the task, or use a TaskGroup",
@@ -122,10 +144,10 @@ class Execution:
                 position = self._run.history_length
                 if not self.accepts(entry):
                     raise ChangedCodeError(f"the code does not wait for entry {position} ({_describe_entry(entry)})")
-                commands = tuple(action.command for action in self._advance(entry))
+                actions = self._advance(entry)
                 self._loop.take_new_unretrieved_errors()  # they were logged at that time
-                if commands != entry.commands:
-                    self._reconcile(position, entry, commands)
+                if tuple(action.command for action in actions) != entry.commands:
+                    self._reconcile(position, entry, actions)
         except BaseException:
             self.close()
             raise
@@ -144,6 +166,7 @@ class Execution:
                 "code outside the run has woken its body; do not share events, locks or queues between runs"
             )
         self._run.history_length += 1
+        self._operations.received, self._operations.replies, self._unfinished_steps = [], {}, []
         self._loop.now_ms = max(self._loop.now_ms, entry.time_ms)
         self._deliver(entry)
         try:
@@ -169,13 +192,14 @@ class Execution:
     def _deliver(self, entry: Entry) -> None:
         match entry.kind:
             case "start":
+                self._check_start(entry)
                 self._run.version = entry.version
                 body = call_body(self._workflow, entry.data, self._run, self._loop)
                 # The context variables of the worker differ in a replay.
                 self._main = self._loop.create_task(body, context=contextvars.Context())
             case "signal":
                 self._workflow.get_signal_class(entry.name)  # no `receive` would ever return an unknown one
-                self._operations.add_signal(entry)
+                self._operations.add_signal(self._run.history_length - 1, entry)
             case "timer":
                 self._operations.fire_timer(entry.number)
             case "result" | "error" | "cancelled":
@@ -185,6 +209,46 @@ class Execution:
                 self._main.cancel()
                 if self._body_outcome is not None and self._body_outcome.status == "again":
                     self._body_outcome = Outcome("cancelled")
+
+    def _check_start(self, start: Entry) -> None:
+        workflow = self._workflow
+        if start.name not in ("", workflow.on.__event__.type):
+            raise StuckError(
+                f"the run was started by {start.name}, but this code has on={workflow.on.__event__.type}. If it belongs "
+                f'to another application, give one workflow another name=. Give a renamed class type="{start.name}"'
+            )
+        if start.version > workflow.version:
+            raise StuckError(
+                f"the run has version {start.version}, but this code has version={workflow.version}; deploy the newer "
+                f"code, or let this code continue it with `sixfold runs resume --version {workflow.version}`"
+            )
+
+    def _fails_compensation(self, entry: Entry) -> bool:
+        """Whether `entry` ends a step or a child of a compensation with an error that its code would get."""
+        is_awaited = entry.number in self._operations.compensating and entry.number not in self._operations.cancelling
+        return is_awaited and entry.kind in ("error", "cancelled")
+
+    def _advance_compensation(self, entry: Entry) -> list[Action]:
+        """Raises OperatorRequiredError unless the error of `entry` is in `raises=`, and the block catches it."""
+        operation = _describe_command(self._operations.open[entry.number].command)
+        problem = OperatorRequiredError(
+            f"a compensation has not finished, because its {operation} has failed "
+            f"({entry.failure or 'it was cancelled'}); fix the cause, and repeat it with `sixfold runs resume`"
+        )
+        if entry.failure is None or entry.failure.declared not in (cls.__name__ for cls in self._workflow.raises):
+            raise problem
+        try:
+            return self._advance(entry)
+        except UnfinishedCompensationError as error:
+            raise problem from error
+
+    def _check_changed_values(self, actions: Sequence[Action]) -> None:
+        for action, (text, field) in itertools.product(actions, self._changed_values.items()):
+            if text in action.data:
+                raise ChangedCodeError(
+                    f"the {_describe_command(action.command)} would get another value of {field} than the event that "
+                    f"was emitted; {_DEFAULT_ADVICE}"
+                )
 
     def _run_until_idle(self) -> None:
         self._loop.run_until_idle()
@@ -199,8 +263,10 @@ class Execution:
         while self._loop.tasks or self._loop.generators:
             if next(rounds) == _CANCEL_ROUNDS_MAX:
                 raise StuckError("the body has ended, but its tasks restart when they are cancelled; let them end")
-            if any(task.is_being_cancelled or task in self._closing_tasks for task in self._loop.tasks):
-                return  # a cancellation would interrupt their compensations
+            is_undoing = any(task.is_being_cancelled or task in self._closing_tasks for task in self._loop.tasks)
+            if is_undoing or self._operations.compensations:
+                return
+            self._unfinished_steps += self._operations.list_steps_in_progress()
             for task in self._loop.tasks:
                 task.cancel()
             if not self._loop.tasks:
@@ -210,10 +276,8 @@ class Execution:
         self._raise_unretrieved_bug()
         for number in list(self._operations.open):  # timers of `loop.call_later`
             self._operations.cancel_timer(number)
-        self.outcome = self._body_outcome
-        if self.outcome.status == "again":
-            signals = tuple(msgspec.structs.replace(entry, commands=()) for entry in self._operations.signals)
-            self.outcome = self.outcome._replace(signals=signals)
+        signals = tuple(map(history.reset, self._operations.signals.values()))
+        self.outcome = self._body_outcome._replace(signals=signals)
         self._operations.issue("end", self.outcome.status)
 
     def _read_outcome(self, main: asyncio.Task[Any]) -> Outcome:
@@ -264,23 +328,42 @@ class Execution:
                 "limit them with an asyncio.Semaphore, or pass several items to one step"
             )
 
-    def _reconcile(self, position: int, entry: Entry, commands: Sequence[Command]) -> None:
-        """Raises ChangedCodeError unless `commands` differ from the recorded ones only in the times of timers."""
-        for recorded, issued in itertools.zip_longest(entry.commands, commands):
-            if recorded == issued:
-                continue
+    def _reconcile(self, position: int, entry: Entry, actions: Sequence[Action]) -> None:
+        """Raises ChangedCodeError unless `actions` differ from the recorded commands only in harmless ways."""
+        for recorded, action in itertools.zip_longest(entry.commands, actions):
+            issued = action and action.command
             if recorded and issued and recorded.kind == issued.kind == "timer" and recorded.number == issued.number:
                 self._operations.keep_due_time(recorded)
-                continue
-            before, now = _describe_command(recorded), _describe_command(issued)
-            if before == now:
-                now += " with another value" if recorded.number == issued.number else " at another position"
-            raise ChangedCodeError(
-                f"after entry {position} ({_describe_entry(entry)}), the history has: {before}; the code now does: "
-                f"{now}. Restore the old behavior for this run, which has version {self._run.version}: raise version=, "
-                "and put the change under `if run.version >= …`. If the code is unchanged, it depends on the time, "
-                "randomness or the order of a set"
-            )
+            elif recorded and issued and recorded == msgspec.structs.replace(issued, defaults=recorded.defaults):
+                self._reconcile_defaults(recorded, action)
+            else:
+                raise self._changed_code_error(position, entry, recorded, issued)
+
+    def _reconcile_defaults(self, recorded: Command, action: Action) -> None:
+        """An emitted event may have a new id or the time as a default, as long as no step gets that value."""
+        for field in checksum.list_changed_fields(recorded.defaults, action.command.defaults):
+            if action.event is None:
+                raise ChangedCodeError(
+                    f"the {_describe_command(recorded)} has got another value in the field {field} than the code now "
+                    f"passes; {_DEFAULT_ADVICE}"
+                )
+            for text in checksum.format_field_values(action.event, field):
+                if len(text) >= _DISTINCTIVE_CHARS_MIN:
+                    self._changed_values[text.encode(errors="replace")] = f"{type(action.event).__name__}.{field}"
+
+    def _changed_code_error(
+        self, position: int, entry: Entry, recorded: Command | None, issued: Command | None
+    ) -> ChangedCodeError:
+        before, now = _describe_command(recorded), _describe_command(issued)
+        if recorded and issued and before == now:
+            now += " with another value" if recorded.number == issued.number else " at another position"
+        return ChangedCodeError(
+            f"after entry {position} ({_describe_entry(entry)}), the history has: {before}; the code now does: "
+            f"{now}. Restore the old behavior for this run, which has version {self._run.version}: raise version=, "
+            "and put the change under `if run.version >= …`. If the run has the new behavior under the old version, "
+            "use `sixfold runs resume --version N`. If the code is unchanged, it depends on the time, randomness or the "
+            "order of a set"
+        )
 
 
 def _describe_entry(entry: Entry) -> str:

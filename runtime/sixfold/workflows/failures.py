@@ -9,7 +9,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any
 
-from sixfold import errors, row_codec
+from sixfold import errors
 from sixfold.workflows import stored_values
 from sixfold.workflows.history import Failure, escape_surrogates
 
@@ -49,14 +49,26 @@ class ChangedCodeError(StuckError):
     """The code does something else than it did when the history was written."""
 
 
-class TooManySignalsError(errors.PermanentError):
-    """A run has `SIGNALS_MAX` signals that it has not received. The new one is rejected, and the run is unchanged."""
+class OperatorRequiredError(StuckError):
+    """The run cannot go on with the outcome of a step. Only `resume` by a client or a command repeats that step."""
+
+
+class UnfinishedCompensationError(StuckError):
+    """An error has left the block of a compensation."""
+
+
+class Again(BaseException):
+    """Ends the body after `run.again`. It is no `Exception`, so that `except Exception` does not stop it."""
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__()
+        self.data = data
 
 
 def to_failure(error: BaseException, raises: ErrorClasses = ()) -> Failure:
     """Returns `error` as data. An instance of a class in `raises` keeps its `args` and attributes.
 
-    An attribute is kept if it has at most 10 kB, and a type of MessagePack or the type that the class or its `__init__`
+    An attribute is kept if it has at most 10 kB, and is plain data or has the type that the class or its `__init__`
     annotates under that name. `Failure.dropped` names the others.
     """
     message = errors.get_message(error)[:MESSAGE_CHARS_MAX]
@@ -97,15 +109,15 @@ def to_declared_error(failure: Failure, raises: ErrorClasses) -> Exception | Non
     cls: Any = next((cls for cls in raises if cls.__name__ == failure.declared), None)
     if cls is None:
         return None
-    args = row_codec.get_codec(Any).decode(failure.args) if failure.args else [failure.message]
+    args = stored_values.get_codec(Any).decode(failure.args) if failure.args else [failure.message]
     builtin_base: type[Exception] = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin_base.__new__(cls, *args)
     error.args = tuple(args)
     hints = _read_attribute_types(cls)
     slots = _list_slots(cls)
     for name, data in failure.attributes.items():
-        codec = row_codec.get_codec(hints.get(name, Any))
-        value = stored_values.decode(codec, data, f"the stored attribute {cls.__name__}.{name}")
+        codec = stored_values.get_codec(hints.get(name, Any))
+        value = codec.decode(data, f"the stored attribute {cls.__name__}.{name}")
         if name in slots:
             slots[name].__set__(error, value)
         else:
@@ -143,7 +155,9 @@ def _read_attributes(error: BaseException) -> dict[str, Any]:
 def _try_encode(value: object, value_type: Any) -> bytes:
     """Returns the encoded `value`; empty if it cannot be stored."""
     try:
-        data = row_codec.get_codec(value_type).encode(value)
+        codec = stored_values.get_codec(value_type)
+        data = codec.encode(value)
+        codec.decode(data)
     except Exception:  # the codec calls validators and comparisons of the user
         return b""
     return data if len(data) <= ATTRIBUTE_BYTES_MAX else b""

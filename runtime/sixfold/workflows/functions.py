@@ -11,6 +11,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from sixfold import errors
+from sixfold.bus.base import EARLIEST
 from sixfold.functions import AnyFunction, Function, Retry
 from sixfold.workflows import inbox, store
 from sixfold.workflows.declaration import AnyWorkflow
@@ -35,6 +36,29 @@ class WorkflowFunction(Function[Any, Any]):
     @property
     def module(self) -> str:
         return self.workflow.body.__module__
+
+    @property
+    def calls_user_code(self) -> bool:
+        return self.is_owner
+
+    @property
+    def has_plain_code(self) -> bool:
+        return self.workflow.has_plain_steps
+
+    @property
+    def filtered_classes(self) -> tuple[type[Event], ...]:
+        return (self.workflow.on,)
+
+    @property
+    def guarded_topics(self) -> tuple[str, ...]:
+        if self.is_owner or self.workflow.start:
+            return ()
+        return tuple(dict.fromkeys(cls.__event__.topic for cls in (self.workflow.on, *self.workflow.signal_with_start)))
+
+    @property
+    def earliest_topics(self) -> tuple[str, ...]:
+        """A parent would wait forever for the end of a child that its router has skipped."""
+        return () if self.is_owner else tuple(child.name + inbox.STATUS_SUFFIX for child in self.workflow.children)
 
 
 def list_functions(workflow: AnyWorkflow) -> list[AnyFunction]:
@@ -65,6 +89,8 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
         handler=route,
         on=(workflow.on, *signal_classes),
         emits=(message_class,),
+        start=workflow.start or EARLIEST,
+        filter=workflow.filter,
         workers=workflow.workers,
         delivery="exactly-once",
         summary=f"Copies the events of the workflow {workflow.name} into its inbox.",
@@ -83,6 +109,7 @@ def build_functions(workflow: AnyWorkflow) -> tuple[WorkflowFunction, WorkflowFu
         shared_tables=(store.TABLE,),
         table_types={store.TABLE: bytes},
         resources=tuple(dict.fromkeys(opener for step in workflow.steps.values() for opener in step.resources)),
+        around=workflow.around,
         retry=Retry(attempts_max=sys.maxsize),  # a run would wait forever for a message that became a dead letter
         delivery="exactly-once",
         summary=workflow.summary,

@@ -5,6 +5,7 @@ These types are stored. They can be read without the workflow's code, because al
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -18,7 +19,9 @@ VALUE_BYTES_MAX = 500_000
 COMMANDS_BYTES_MAX = 400_000
 """Size of the encoded commands of one entry. This is about 10,000 commands."""
 SIGNALS_MAX = 1_000
-"""Signals of one run that wait for `run.receive`."""
+"""Signals of one run that wait for `run.receive` in memory. Further ones wait in the table (`backlog.py`)."""
+SIGNALS_MIN = 100
+"""With fewer in memory, a run gets the next one from the table. `run.again` copies those in memory to its new history."""
 STATE_BYTES_MAX = 100_000
 """Size of all names and values of `run.set_state` in one run."""
 
@@ -69,6 +72,8 @@ class Command(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """When a timer fires, in milliseconds since 1970."""
     run_id: str = ""
     """Id of a child run."""
+    defaults: tuple[tuple[str, int], ...] = ()
+    """Checksums of the fields that `checksum` leaves out."""
 
 
 class Action(NamedTuple):
@@ -89,6 +94,7 @@ class Entry(msgspec.Struct, omit_defaults=True):
     - `timer`: the timer `number` has fired.
     - `result`, `error`, `cancelled`: the step or child `number` has ended, with `data`, with `failure`, or after a
       cancellation. Each step and child needs exactly one of these, also after `cancel_step` or `cancel_child`.
+      A `result` with a `failure` did not have the step's annotated type, or could not be stored at all.
     - `retry`: an attempt of the step `number` ended with `failure`, and another follows. The code does not see it.
     - `terminate`: the run was ended without its code. No `Execution` gets this entry.
     """
@@ -110,8 +116,14 @@ class Entry(msgspec.Struct, omit_defaults=True):
     """For a step: when the attempt ended. It is before `time_ms` if the run was stuck."""
     event_id: str = ""
     """For a start or a signal: the id of the event."""
+    request_offset: int = -1
+    """For a signal whose sender waits for `run.reply`: its offset in the inbox."""
     commands: tuple[Command, ...] = ()
-    """What the code did after this entry, ordered by number. `Execution.apply` sets it."""
+    """What the code did after this entry, ordered by number. `Execution.apply` sets it and the next two fields."""
+    received: tuple[int, ...] = ()
+    """Positions in the history of the signals that the code received after this entry."""
+    unfinished_steps: tuple[str, ...] = ()
+    """Names of the steps that were in progress when the body or the run ended after this entry."""
 
 
 class Outcome(NamedTuple):
@@ -122,7 +134,7 @@ class Outcome(NamedTuple):
     """The encoded result. For `again`, the encoded event that starts the next history."""
     failure: Failure | None = None
     signals: tuple[Entry, ...] = ()
-    """For `again`: the signals that were not received. Apply them to the next history, before its start."""
+    """The signals that were not received. After `again`, apply them to the next history, before its start."""
 
 
 class Waiting(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -134,3 +146,29 @@ class Waiting(msgspec.Struct, frozen=True, omit_defaults=True):
     """The event types of its open calls of `run.receive`."""
     cancelling: tuple[int, ...] = ()
     """Numbers of the open steps and children that were cancelled."""
+
+
+def list_open_commands(entries: Sequence[Entry]) -> list[Command]:
+    """Returns the steps, children and timers that have not ended in a history."""
+    commands: dict[int, Command] = {}
+    for entry in entries:
+        if entry.kind != "retry":
+            commands.pop(entry.number, None)
+        for command in entry.commands:
+            if command.kind in ("step", "child", "timer"):
+                commands[command.number] = command
+            elif command.kind == "cancel_timer":
+                commands.pop(command.number, None)
+    return list(commands.values())
+
+
+def find_unreceived(entries: Sequence[Entry]) -> dict[int, Entry]:
+    """Returns the signals of a history that the code has not received, by their positions."""
+    received = {position for entry in entries for position in entry.received}
+    signals = {position: entry for position, entry in enumerate(entries) if entry.kind == "signal"}
+    return {position: entry for position, entry in signals.items() if position not in received}
+
+
+def reset(entry: Entry) -> Entry:
+    """Returns a copy of `entry` as it was before a run applied it."""
+    return msgspec.structs.replace(entry, commands=(), received=(), unfinished_steps=())

@@ -19,14 +19,16 @@ STATUS_SUFFIX = ".status"
 ROUTER_SUFFIX = ".route"
 """Ends the name of the function that fills the inbox."""
 
-MessageKind = Literal["start", "signal", "cancel", "terminate", "resume", "continue", "timer", "attempt", "child"]
+MessageKind = Literal[
+    "start", "signal", "cancel", "terminate", "resume", "continue", "timer", "attempt", "child", "recover", "expire"
+]
 Ending = Literal["", "completed", "failed", "cancelled", "retryable", "interrupted", "released", "unrunnable"]
 """How an attempt or a child has ended. The last four are only for attempts:
 
 - `retryable`: with an error after which another attempt may follow.
 - `interrupted`: its process has died, or has lost the partition.
 - `released`: its worker gave up the partition, so the step is not at fault.
-- `unrunnable`: the worker's code lacks the step or contradicts its declaration, or the result cannot be stored.
+- `unrunnable`: the worker's code lacks the step or contradicts its declaration.
 """
 ReportedStatus = Literal["stuck", "completed", "failed", "cancelled", "rejected"]
 
@@ -45,7 +47,8 @@ class Message(Event):
 
     Clients send `start` and `signal` (with `name` and `data`), `cancel`, `terminate` and `resume`. `terminate` ends a
     run without running its code. The other kinds are internal; `continue` goes on with work that exceeded one commit.
-    With a `failure`, it makes the run stuck.
+    With a `failure`, it makes the run stuck. `recover` replays a run with the code of a new owner, and `expire` reports
+    signals whose run has not started.
     """
 
     run_id: str
@@ -59,7 +62,7 @@ class Message(Event):
     history_id: str = ""
     """For a timer, an attempt or a child: the history with its command. Other histories of the run's id ignore it."""
     number: int = 0
-    """The number of that command."""
+    """The number of that command. For `resume`: the run's new version, or 0."""
     ending: Ending = ""
     failure: bytes = b""
     """See `encode_failure`."""
@@ -68,7 +71,9 @@ class Message(Event):
     delay_ms: int = 0
     """For a `retryable` attempt: the minimum wait that its error asked for."""
     parent: Parent | None = None
-    """For a start or a cancellation by a parent run."""
+    """For a start, a cancellation or a `resume` by a parent run."""
+    is_request: bool = False
+    """For a signal: whether its sender waits for `run.reply`."""
 
 
 class StatusChanged(Event):

@@ -1,7 +1,8 @@
 """`WorkflowLoop`: an asyncio event loop without I/O, whose clock and timers belong to a run's history.
 
 This is the only module that uses private parts of asyncio: `_enter_task`, `_leave_task`, `Handle._run`,
-`_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Task._log_destroy_pending`, and the frames of
+`_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._asyncio_future_blocking`,
+`Task._log_destroy_pending`, and the frames of
 callers in asyncio.
 """
 
@@ -14,9 +15,10 @@ import contextvars
 import itertools
 import math
 import sys
+import types
 import zlib
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from typing import Any, NamedTuple, NoReturn, Protocol
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from typing import Any, NamedTuple, NoReturn, Protocol, cast
 
 from sixfold import errors, tracebacks
 from sixfold.workflows.failures import MESSAGE_CHARS_MAX, StuckError
@@ -26,6 +28,7 @@ CALLBACKS_MAX = 1_000_000
 _CLOSE_ROUNDS_MAX = 100
 _NEVER_S = 253_402_300_800
 """The year 10000, which `datetime` cannot represent. A later timer never fires."""
+_UNFINISHED_HANDOVER = "a run.compensation() was not left by the task that entered it; use it in one `async with`"
 _AS_COMPLETED_PARAMETERS = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 _IO_METHODS = """
     add_reader add_signal_handler add_writer connect_accepted_socket connect_read_pipe connect_write_pipe
@@ -63,8 +66,10 @@ class Task(asyncio.Task[Any]):
     ) -> None:
         number = next(loop.task_numbers)
         self._hash = loop.hash_base + number
+        self.context = contextvars.copy_context() if context is None else context
+        self._handover = _HANDOVER.get()
         # The default name has a counter of the process.
-        super().__init__(coroutine, loop=loop, name=name or f"Task-{number}", context=context)
+        super().__init__(coroutine, loop=loop, name=name or f"Task-{number}", context=self.context)
         self._log_destroy_pending = False
         self._is_cancel_requested = False
 
@@ -77,12 +82,104 @@ class Task(asyncio.Task[Any]):
         return self._is_cancel_requested and self.cancelling() > 0
 
     def cancel(self, msg: Any = None) -> bool:
+        handover = None if self._handover is None else next(iter(self._handover.list_open()), None)
+        if handover is not None and handover.defer_cancellation(self):
+            return False
         if sys._getframe(1).f_code.co_qualname not in ("TaskGroup._on_task_done", "Timeout._on_timeout"):
             self._is_cancel_requested = True
         return super().cancel(msg)
 
     def __hash__(self) -> int:
         return self._hash
+
+
+class _Uncancellable(Future):
+    def cancel(self, msg: Any = None) -> bool:
+        return False  # asyncio keeps the task waiting, and raises CancelledError when it wakes up
+
+
+class Handover(Coroutine[Any, Any, None]):
+    """Lends the coroutine of the current task to a new task, from `begin` until `end`.
+
+    Timeouts and task groups cancel the task in which they were entered. So those around the lent part cancel the owner,
+    which only waits, and `end` raises the CancelledError. Those inside it work as usual. If other code cancels the
+    borrower or a task that it has created, that takes effect after `end`.
+    """
+
+    def __init__(self, loop: WorkflowLoop) -> None:
+        self._loop = loop
+        self._owner = cast("Task", asyncio.current_task())
+        self._coroutine: Any = self._owner.get_coro()
+        self._returned = _Uncancellable(loop)
+        self._borrower: Task | None = None
+        self._outer = _HANDOVER.get()
+        self._deferred: list[tuple[Task, contextvars.Context]] = []
+
+    def list_open(self) -> list[Handover]:
+        """Returns this handover and those around it, unless they have ended."""
+        outer = [] if self._outer is None else self._outer.list_open()
+        return outer if self._returned.done() else [self, *outer]
+
+    def defer_cancellation(self, task: Task) -> bool:
+        """Returns False, and does nothing, if the calling code is inside the lent part."""
+        if self._loop.is_closing or self in list_handovers():
+            return False
+        self._deferred.append((task, contextvars.copy_context()))
+        return True
+
+    @types.coroutine
+    def begin(self) -> Generator[Any, None, None]:
+        if self._loop.is_closing:
+            return
+        _HANDOVER.set(self)
+        self._borrower = self._loop.create_task(self, name=self._owner.get_name(), context=self._owner.context)
+        self._borrower.add_done_callback(self._on_borrower_done)
+        self._returned._asyncio_future_blocking = True
+        yield self._returned  # to the owner; the borrower continues from here
+
+    @types.coroutine
+    def end(self) -> Generator[Any, None, None]:
+        if self._borrower is None:
+            return
+        if asyncio.current_task() is not self._borrower:
+            self._loop.fail(_UNFINISHED_HANDOVER)
+        _HANDOVER.set(self._outer)
+        yield self  # to the borrower; the owner continues from here
+
+    def send(self, value: None) -> Any:
+        return self._pass_on(self._coroutine.send(value))
+
+    def throw(self, *error: Any) -> Any:
+        return self._pass_on(self._coroutine.throw(*error))
+
+    def close(self) -> None:
+        """The owner closes its coroutine."""
+
+    def __await__(self) -> NoReturn:
+        raise TypeError("only its task can run a handover")
+
+    def _pass_on(self, yielded: object) -> object:
+        if yielded is not self:
+            return yielded
+        self._returned.set_result(None)
+        for task, context in self._deferred:
+            self._loop.call_soon(task.cancel, context=context)
+        raise StopIteration
+
+    def _on_borrower_done(self, _: object) -> None:
+        if not self._returned.done():
+            self._returned.set_result(None)
+            self._loop.problem = self._loop.problem or StuckError(_UNFINISHED_HANDOVER)
+
+
+_HANDOVER: contextvars.ContextVar[Handover | None] = contextvars.ContextVar("handover", default=None)
+"""The tasks and callbacks that a lent part creates inherit it."""
+
+
+def list_handovers() -> list[Handover]:
+    """Returns the open handovers that the calling code is inside, the innermost first."""
+    handover = _HANDOVER.get()
+    return [] if handover is None else handover.list_open()
 
 
 class TaskError(NamedTuple):
@@ -129,6 +226,9 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
 
     def get_debug(self) -> bool:
         return False
+
+    def get_task_factory(self) -> None:
+        return None
 
     def is_running(self) -> bool:
         return True
@@ -189,10 +289,10 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
     def fire_timer(self, number: int) -> None:
         self._ready.append(self._handles.pop(number))
 
-    def fail(self, problem: str) -> NoReturn:
+    def fail(self, problem: str, error_class: type[StuckError] = StuckError) -> NoReturn:
         """Makes the run stuck, and raises StuckError in its code."""
         location = tracebacks.locate_calling_user_code()
-        error = StuckError(f"{problem} ({location})" if location else problem)
+        error = error_class(f"{problem} ({location})" if location else problem)
         self.problem = self.problem or error
         raise error
 
@@ -283,7 +383,8 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
                     self.problem = self.problem or bug_error(error)
         self._ready.clear()
         self.problem = self.problem or StuckError(
-            f"the body ran {CALLBACKS_MAX:,} callbacks without waiting; wait for an asyncio.Event instead of polling"
+            f"the body ran {CALLBACKS_MAX:,} callbacks without waiting; wait for an asyncio.Event instead of polling, "
+            "and use asyncio's task groups and timeouts, because AnyIO's cancel scopes poll"
         )
 
     def _close_coroutines(self) -> None:
@@ -317,8 +418,18 @@ def _reject_io(method: str) -> Callable[..., NoReturn]:
     return reject
 
 
+def _reject_unsupported(method: str) -> Callable[..., NoReturn]:
+    def reject(loop: WorkflowLoop, *args: object, **options: object) -> NoReturn:
+        loop.fail(f"the body calls loop.{method}, which a workflow does not support; do this in a step")
+
+    return reject
+
+
 for _method in _IO_METHODS.split():
     setattr(WorkflowLoop, _method, _reject_io(_method))
+for _method in vars(asyncio.AbstractEventLoop).keys() - vars(WorkflowLoop).keys():
+    if not _method.startswith("_"):
+        setattr(WorkflowLoop, _method, _reject_unsupported(_method))
 
 
 def get_current_loop() -> WorkflowLoop | None:

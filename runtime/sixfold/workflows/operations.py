@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from sixfold.workflows.checksum import Checksums
+from sixfold.workflows.failures import ErrorClasses
 from sixfold.workflows.history import Action, Command, CommandKind, Entry, Waiting
 from sixfold.workflows.loop import Future, WorkflowLoop
 from sixfold_events import Event
@@ -17,6 +19,7 @@ _CANCELLATIONS: dict[CommandKind, CommandKind] = {
     "child": "cancel_child",
     "timer": "cancel_timer",
 }
+_NO_CHECKSUMS = Checksums(0, ())
 
 
 class _Completion(Future):
@@ -34,14 +37,23 @@ class _Completion(Future):
 class Operations:
     """The state that `Run` and `Execution` share."""
 
-    def __init__(self, run_id: str) -> None:
+    def __init__(self, run_id: str, raises: ErrorClasses) -> None:
+        self.raises = raises
         self.loop = WorkflowLoop(self, run_id)  # type: ignore[abstract]  # it has no I/O
         self.open: dict[int, Action] = {}
         """The steps, children and timers that have not ended, by number."""
         self.cancelling: dict[int, Command] = {}
         """The open steps and children that were cancelled."""
-        self.signals: list[Entry] = []
-        """The signals that were not received yet, oldest first."""
+        self.signals: dict[int, Entry] = {}
+        """The signals that were not received yet, by their positions in the history."""
+        self.received: list[int] = []
+        """The positions of the signals that were received after the current entry."""
+        self.replies: dict[int, bytes] = {}
+        """The values of `run.reply` after the current entry, by `Entry.request_offset`."""
+        self.compensations = 0
+        """Number of open blocks of `run.compensation`."""
+        self.compensating: set[int] = set()
+        """The numbers of the steps and children that these blocks have started."""
         self.state: dict[str, bytes] = {}
         """The values of `run.set_state`."""
         self.is_replaying = False
@@ -55,7 +67,7 @@ class Operations:
         kind: CommandKind,
         name: str = "",
         *,
-        checksum: int = 0,
+        checksums: Checksums = _NO_CHECKSUMS,
         due_ms: int = 0,
         run_id: str = "",
         data: bytes = b"",
@@ -63,7 +75,7 @@ class Operations:
     ) -> int:
         """Adds a command, and returns its number."""
         self._last_number = number = self._last_number + 1
-        action = Action(Command(kind, number, name, checksum, due_ms, run_id), data, event)
+        action = Action(Command(kind, number, name, checksums.value, due_ms, run_id, checksums.defaults), data, event)
         if kind in _CANCELLATIONS:
             self.open[number] = action
         if kind != "timer" or due_ms:
@@ -99,6 +111,7 @@ class Operations:
     def complete(self, entry: Entry) -> None:
         """Ends a step or a child."""
         del self.open[entry.number]
+        self.compensating.discard(entry.number)
         self._completions.pop(entry.number).set_result(entry)
         if self.cancelling.pop(entry.number, None):
             self._wake(None)
@@ -108,17 +121,23 @@ class Operations:
         while any(command.kind == "step" for command in self.cancelling.values()):
             await self._wait(())
 
-    def add_signal(self, entry: Entry) -> None:
-        self.signals.append(entry)
+    def add_signal(self, position: int, entry: Entry) -> None:
+        self.signals[position] = entry
         self._wake(entry.name)
 
     async def take_signal(self, event_types: tuple[str, ...]) -> Entry:
         """Removes and returns the oldest signal of these types. A task that is cancelled removes none."""
         while True:
-            for index, entry in enumerate(self.signals):
+            for position, entry in self.signals.items():
                 if entry.name in event_types:
-                    return self.signals.pop(index)
+                    self.received.append(position)
+                    return self.signals.pop(position)
             await self._wait(event_types)
+
+    def list_steps_in_progress(self) -> list[str]:
+        """Returns the names of the open steps that were not cancelled."""
+        commands = (action.command for number, action in self.open.items() if number not in self.cancelling)
+        return [command.name for command in commands if command.kind == "step"]
 
     def describe_waiting(self, commands_max: int | None = None) -> Waiting:
         signals = dict.fromkeys(event_type for event_types in self._waiters.values() for event_type in event_types)
@@ -139,7 +158,9 @@ class Operations:
             self.cancelling.pop(number, None)
             return True
         command = self.cancelling[number] = self.open[number].command
-        self._new_actions[number] = Action(msgspec.structs.replace(command, kind=_CANCELLATIONS[command.kind]))
+        self._new_actions[number] = Action(
+            msgspec.structs.replace(command, kind=_CANCELLATIONS[command.kind], defaults=())
+        )
         return False
 
     async def _wait(self, event_types: tuple[str, ...]) -> None:

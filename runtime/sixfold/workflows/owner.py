@@ -34,7 +34,8 @@ _MESSAGE_IS_DEAD_LETTER = Failure(
     "redrive it, and then use `sixfold runs resume`",
 )
 _FAILURE_BYTES_MAX = 400_000
-_WORKER_ERRORS = (BusError, errors.TemporaryError, errors.DeclarationError, failures.TooManySignalsError)
+_RESULT_FAILURE_BYTES_MAX = 20_000
+_WORKER_ERRORS = (BusError, errors.TemporaryError, errors.DeclarationError)
 """The worker handles these as it does for any function."""
 
 
@@ -159,7 +160,7 @@ def _check_message(message: Message, key: bytes | None) -> None:
     texts = (message.name, message.history_id, "" if message.parent is None else repr(message.parent))
     if (
         len(message.data) > history.VALUE_BYTES_MAX
-        or len(message.failure) > (0 if message.data else _FAILURE_BYTES_MAX)
+        or len(message.failure) > (_RESULT_FAILURE_BYTES_MAX if message.data else _FAILURE_BYTES_MAX)
         or sum(map(len, texts)) > store.REASON_CHARS_MAX
     ):
         raise errors.PermanentError(

@@ -7,6 +7,7 @@ import datetime
 import random
 import uuid
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast, overload
 
 import msgspec
@@ -14,11 +15,12 @@ import structlog
 
 from sixfold import errors, row_codec
 from sixfold.functions import format_callable
-from sixfold.workflows import failures, stored_values
-from sixfold.workflows.checksum import compute_checksum
-from sixfold.workflows.declaration import AnyWorkflow, Workflow, encode_value
+from sixfold.workflows import compensation, failures, stored_values
+from sixfold.workflows.checksum import compute_checksums
+from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Workflow, encode_any_value, encode_value
+from sixfold.workflows.failures import Again, OperatorRequiredError
 from sixfold.workflows.history import STATE_BYTES_MAX, Entry, Failure, escape_surrogates
-from sixfold.workflows.loop import WorkflowLoop, get_current_loop
+from sixfold.workflows.loop import WorkflowLoop, get_current_loop, list_handovers
 from sixfold.workflows.operations import Operations
 from sixfold_events import AnyEvent, Event, models
 
@@ -31,14 +33,6 @@ E2 = TypeVar("E2")
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _NO_ARGUMENT = object()
-
-
-class Again(BaseException):
-    """Ends the body after `run.again`. It is no `Exception`, so that `except Exception` does not stop it."""
-
-    def __init__(self, data: bytes) -> None:
-        super().__init__()
-        self.data = data
 
 
 class Run:
@@ -61,6 +55,8 @@ class Run:
         self._operations = operations
         self._loop = operations.loop
         self._random: random.Random | None = None
+        self._requests: dict[int, tuple[object, int]] = {}
+        """The received signals that wait for a reply, by `id`, each with its `Entry.request_offset`."""
 
     @overload
     async def step(self, step: Callable[..., Coroutine[Any, Any, T]], argument: object = ..., /) -> T: ...
@@ -91,13 +87,32 @@ class Run:
             data = self._call_or_fail(encode_value, declared.argument_codec, argument, description)
         else:
             self._loop.fail(f"the step {declared.name} takes no argument, but got one; add a parameter for it")
-        checksum = compute_checksum(argument)
+        checksums = compute_checksums(argument)
         await self._operations.wait_for_cancelled_steps()
-        number = self._operations.issue("step", declared.name, checksum=checksum, data=data)
-        entry: Entry = await self._operations.wait_for_end(number)
+        entry = await self._wait_for_end(self._operations.issue("step", declared.name, checksums=checksums, data=data))
         if entry.kind != "result":
             raise self._to_error(entry, failures.StepError, declared.name)
+        if entry.failure is not None and not self._operations.is_replaying:
+            self._check_result(declared, entry.data, entry.failure)
         return _decode(self._loop, declared.result_codec, entry.data, f"the result of the step {declared.name}")
+
+    def compensation(self) -> AbstractAsyncContextManager[None]:
+        """Returns a block that always runs to its end. Undo the work of a saga in it::
+
+            except (Declined, StepError, asyncio.CancelledError):
+                async with run.compensation():
+                    await run.step(refund, order)
+                    await run.step(release, order)
+                raise
+
+        Each cancellation from outside the block is raised at its end: that of a user or a parent, of a task group, of a
+        timeout, and of the end of the body. Timeouts and task groups inside the block work as usual.
+
+        If a step or a child in the block fails with an error that is not in `raises=`, or if a new error leaves the
+        block, the run becomes stuck. `sixfold runs resume` then repeats the step.
+        """
+        self._check_caller()
+        return compensation.Compensation(self._operations)
 
     async def child(self, workflow: Workflow[E, T], event: E, /) -> T:
         """Starts a run of a workflow in `children=`, and returns its result. The child's id comes from `event`.
@@ -111,10 +126,10 @@ class Run:
             name = getattr(workflow, "name", format_callable(workflow))
             self._reject_undeclared("child", name, "children", (child.name for child in self._workflow.children))
         run_id, data = self._encode_start(workflow, event)
-        checksum = compute_checksum(event)
+        checksums = compute_checksums(event)
         await self._operations.wait_for_cancelled_steps()
-        number = self._operations.issue("child", workflow.name, checksum=checksum, run_id=run_id, data=data)
-        entry: Entry = await self._operations.wait_for_end(number)
+        number = self._operations.issue("child", workflow.name, checksums=checksums, run_id=run_id, data=data)
+        entry = await self._wait_for_end(number)
         if entry.kind != "result":
             raise self._to_error(entry, failures.ChildError, f"{workflow.name}/{run_id}", workflow.raises)
         return cast(
@@ -133,7 +148,7 @@ class Run:
     async def receive(self, *classes: type[Any]) -> Any:
         """Returns the oldest signal of these types that was not received yet, or waits for one.
 
-        Up to 1,000 signals wait for this call, also from before the start. A cancelled call consumes none.
+        Any number of signals wait for this call, also from before the start. A cancelled call consumes none.
         """
         self._check_caller()
         if not classes:
@@ -143,7 +158,25 @@ class Run:
                 self._reject_undeclared("signal", format_callable(cls), "signals", _list_names(self._workflow.signals))
         by_type: dict[str, Any] = {cls.__event__.type: cls for cls in classes}
         entry = await self._operations.take_signal(tuple(by_type))
-        return _decode(self._loop, row_codec.get_codec(by_type[entry.name]), entry.data, f"the signal {entry.name}")
+        codec = stored_values.get_codec(by_type[entry.name])
+        signal = _decode(self._loop, codec, entry.data, f"the signal {entry.name}")
+        if entry.request_offset >= 0:
+            self._requests[id(signal)] = signal, entry.request_offset
+        return signal
+
+    def reply(self, signal: AnyEvent, value: object = None, /) -> None:
+        """Answers a signal that `receive` has returned. `handle.request` returns `value`, which may have 500 kB.
+
+        It does nothing if no sender waits, or after the first reply. A replay does not compare these calls.
+        """
+        self._check_caller()
+        if type(signal) not in self._workflow.signals:
+            self._loop.fail(f"run.reply got a {type(signal).__name__}, expected a result of run.receive, and a value")
+        _, offset = self._requests.pop(id(signal), (None, -1))
+        if not self._operations.is_replaying and not self._loop.is_closing:
+            data = self._call_or_fail(encode_any_value, stored_values.get_codec(Any), value, "the reply")
+            if offset >= 0:
+                self._operations.replies[offset] = data
 
     def emit(self, event: AnyEvent) -> None:
         """Publishes an event of a type in `emits=`, in the commit that stores the run's progress."""
@@ -151,7 +184,7 @@ class Run:
         if type(event) not in self._workflow.emits:
             self._reject_undeclared("event", type(event).__name__, "emits", _list_names(self._workflow.emits))
         snapshot = cast("Event", copy.deepcopy(event))
-        self._operations.issue("emit", snapshot.__event__.type, checksum=compute_checksum(snapshot), event=snapshot)
+        self._operations.issue("emit", snapshot.__event__.type, checksums=compute_checksums(snapshot), event=snapshot)
 
     def again(self, event: AnyEvent) -> NoReturn:
         """Ends the body, and starts it again with `event` and an empty history, like Temporal's continue-as-new.
@@ -201,6 +234,27 @@ class Run:
         size = sum(len(key) + len(data) for key, data in state.items())
         if size > STATE_BYTES_MAX:
             self._loop.fail(f"the state has {size:,} bytes with {name!r}, expected at most {STATE_BYTES_MAX:,}")
+
+    async def _wait_for_end(self, number: int) -> Entry:
+        if list_handovers():
+            self._operations.compensating.add(number)
+        entry: Entry = await self._operations.wait_for_end(number)
+        return entry
+
+    def _check_result(self, step: AnyStep, data: bytes, failure: Failure) -> None:
+        """Makes the run stuck, unless the result has been stored and now has the step's annotated type."""
+        problem = failure.message
+        if data:
+            try:
+                step.result_codec.decode(data, f"the result of the step {step.name}")
+            except row_codec.RowTypeError as error:
+                problem = f"{error}. If you correct the annotation, the run continues with this result"
+            else:
+                return
+        self._loop.fail(
+            f"{problem}. The step has succeeded, so it runs again only after `sixfold runs resume`",
+            OperatorRequiredError,
+        )
 
     def _check_caller(self) -> None:
         if get_current_loop() is not self._loop:
@@ -259,13 +313,13 @@ class _Logger:
 
 async def call_body(workflow: AnyWorkflow, data: bytes, run: Run, loop: WorkflowLoop) -> Any:
     """Calls the body with the encoded start event `data`."""
-    event = _decode(loop, row_codec.get_codec(workflow.on), data, "the event that started the run")
+    event = _decode(loop, stored_values.get_codec(workflow.on), data, "the event that started the run")
     return await workflow.body(event, run)
 
 
-def _decode(loop: WorkflowLoop, codec: row_codec.Codec[Any], data: bytes, description: str) -> Any:
+def _decode(loop: WorkflowLoop, codec: stored_values.Codec[Any], data: bytes, description: str) -> Any:
     try:
-        return stored_values.decode(codec, data, f"{description} in the history")
+        return codec.decode(data, f"{description} in the history")
     except row_codec.RowTypeError as error:
         loop.fail(str(error))
 

@@ -30,7 +30,7 @@ from sixfold.worker.extension import WorkerParts
 from sixfold.worker.partition import PartitionState, compute_record_bytes, compute_rows_bytes
 from sixfold.worker.settings import DrainTimeouts
 from sixfold.workflows import inbox, store
-from sixfold.workflows.attempts import Attempt, AttemptResult
+from sixfold.workflows.attempts import RELEASED, Attempt, AttemptResult
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.store import Task
 from sixfold_events import cloudevents
@@ -41,6 +41,8 @@ PROBATION_MS = 5_000
 """So a suspect delays other steps by at most twice this time. A longer one would find more steps that kill slowly."""
 _ROUND_ATTEMPTS_MAX = 50
 """Attempts that one commit takes from a queue. Each has up to 500 kB."""
+CHECKED_RUNS_MAX, CHECKED_ENTRIES_MAX, _SCANNED_RUNS_MAX = 100, 5_000, 2_000
+"""Limits of the check of open runs at the start, for each partition. `sixfold runs check` has none."""
 
 
 class ProcessSteps:
@@ -53,6 +55,8 @@ class ProcessSteps:
         self.reserved_by: Scheduler | None = None
         """Set while a suspect waits for its probation, or is on it."""
         self.listeners: dict[asyncio.Event, None] = {}
+        self.checked_partitions: set[tuple[str, int]] = set()
+        """The workflows and partition numbers whose open runs were replayed with the code of this process."""
 
     def notify(self) -> None:
         for listener in self.listeners:
@@ -256,7 +260,7 @@ class Scheduler:
                 raise
 
     async def _recover(self, state: PartitionState, queue: _Queue) -> None:
-        """Reports the attempts of earlier owners as ended, and resumes stuck runs, because the code may be new.
+        """Reports the attempts of earlier owners as ended, and replays runs, because the code may be new.
 
         Both go through the inbox. So a result that is already there comes first, and its step does not run again.
         """
@@ -266,14 +270,18 @@ class Scheduler:
             for task in (store.decode_task(data) for _, data in page):
                 if task.path not in own_paths:
                     has_survived = task.process == self._shared.id
-                    self._report(state, task, AttemptResult("released" if has_survived else "interrupted"))
+                    self._report(state, task, RELEASED if has_survived else AttemptResult("interrupted"))
         stuck_runs = 0
         async for page in store.scan_pages(rows, store.STUCK):
             stuck_runs += len(page)
             for key, value in page:
                 if value != store.RESUME_MANUALLY:
-                    self.send(state, self._message_class(run_id=key.removeprefix(store.STUCK), kind="resume"))
+                    self.send(state, self._message_class(run_id=key.removeprefix(store.STUCK), kind="recover"))
             await self._parts.committer.wait_for_capacity()
+        if (self._workflow.name, state.number) not in self._shared.checked_partitions:
+            for run_id in await _select_runs_to_check(rows):
+                self.send(state, self._message_class(run_id=run_id, kind="recover"))
+            self._shared.checked_partitions.add((self._workflow.name, state.number))
         queue.is_recovered, queue.stuck_runs = True, stuck_runs
 
     def _find_on_probation(self) -> Attempt | None:
@@ -420,3 +428,23 @@ class Scheduler:
                     error = retry.AttemptTimeoutError(f"took longer than timeout_s={attempt.slot.timeout_s:g}")
                     attempt.slot.cancel_call(error)
             await self._clock.sleep(wait_s)
+
+
+async def _select_runs_to_check(rows: Table[bytes]) -> list[str]:
+    """Returns the ids of running runs. If the code cannot replay them, that shows now, and not when they wake up."""
+    run_ids: list[str] = []
+    scanned_runs = entries = 0
+    async with contextlib.aclosing(store.scan_pages(rows, store.RUN)) as pages:
+        async for page in pages:
+            for head in (store.decode_head(data) for _, data in page):
+                if (
+                    head.has_started
+                    and head.info.status == "running"
+                    and entries + head.info.entries <= CHECKED_ENTRIES_MAX
+                ):
+                    run_ids.append(head.info.id)
+                    entries += head.info.entries
+            scanned_runs += len(page)
+            if scanned_runs >= _SCANNED_RUNS_MAX or len(run_ids) >= CHECKED_RUNS_MAX:
+                break
+    return run_ids[:CHECKED_RUNS_MAX]

@@ -4,7 +4,9 @@
 |---|---|
 | `run/RUN_ID` | `Head`: the run's status, with the newest entries of its history |
 | `history/HISTORY_ID/PAGE` | older entries |
-| `pending/TOKEN/INDEX` | `Pending`: an entry that waits, because the run is stuck or has not started |
+| `pending/TOKEN/INDEX` | `Pending`: an entry that waits, for example because the run is stuck |
+| `backlog/TOKEN/INDEX` | `Entry`: a signal that the run cannot take yet, or any more (`backlog.py`) |
+| `reply/OFFSET` | the value of `run.reply` for the signal at this offset of the inbox |
 | `held/TOKEN/DUE_MS/INDEX` | `Pending`: a signal that waits for an earlier timer (`deadlines.py`) |
 | `stuck/RUN_ID` | nothing; an index of the stuck runs |
 | `signal/DIGEST` | nothing; recognizes a signal that arrives twice |
@@ -18,8 +20,8 @@ All rows of a run are in the partition of its id. Values are bytes that hold Mes
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from typing import Literal, NamedTuple, Protocol
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -28,6 +30,7 @@ from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
 from sixfold.state import queries
 from sixfold.state.table import Table
+from sixfold.workflows import history
 from sixfold.workflows.history import Entry, Failure, Waiting
 from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
@@ -36,6 +39,8 @@ TABLE = "sixfold-runs"
 RUN, STUCK, RUNNING, WAITING, QUEUE = "run/", "stuck/", "running/", "waiting/", "queue/"
 WAITING_COMMANDS_MAX = 100
 """Open commands that `RunInfo.waiting` lists."""
+BACKLOG_SIGNALS_MAX = 1_000
+"""Signals of a backlog that are read for display and checks."""
 RESUME_MANUALLY = b"manual"
 """Value in the index of stuck runs: a new owner must not resume this run, because that may kill the process."""
 REASON_CHARS_MAX = 10_000
@@ -65,25 +70,44 @@ class RunInfo(msgspec.Struct, omit_defaults=True, kw_only=True):
     entries: int = 0
     """Length of the current history."""
     restarts: int = 0
-    """Calls of `run.again`."""
+    """Calls of `run.again`, and runs of this id that `signal_with_start` has replaced."""
     result: bytes = b""
     """The encoded result of a completed run."""
     failure: Failure | None = None
     """Why the run has failed, is stuck, or was terminated."""
     waiting: Waiting = Waiting()
     """What the run waits for, with at most `WAITING_COMMANDS_MAX` commands."""
-    state: dict[str, bytes] = {}
-    """The values of `run.set_state`, as MessagePack."""
+    state: dict[str, Any] = {}
+    """The values of `run.set_state`, as JSON types."""
+    unreceived_signals: dict[str, int] = {}
+    """After the end: the number of signals that the run has not received, by event type. It includes later ones."""
+    may_restart: bool = False
+    """Whether the run has ended, but one of its waiting signals may start the next run of its id."""
     correlation_id: str = ""
     parent: Parent | None = None
     start_offset: int = -1
     """Offset in the inbox of the message that started the run."""
     offset: int = -1
-    """Offset in the inbox of the last message that was handled before the run ended."""
+    """Offset in the inbox of the last message that has changed the run."""
 
     @property
     def has_ended(self) -> bool:
         return self.status in ENDED
+
+
+class Backlog(msgspec.Struct, array_like=True):
+    """The indexes of the signals that wait in the table."""
+
+    start: int = 0
+    end: int = 0
+    expiring_end: int = 0
+    """The rows from `start` to before this index have a time of expiry."""
+    counts: dict[str, int] = {}
+    """By event type."""
+
+    @property
+    def is_empty(self) -> bool:
+        return self.start == self.end
 
 
 class Head(msgspec.Struct, omit_defaults=True):
@@ -103,19 +127,45 @@ class Head(msgspec.Struct, omit_defaults=True):
     """For each due time, the start and the end of the indexes of the signals that wait for it."""
     held_after: int = 0
     """Pending entries below this index come before the held signals. The others come after them."""
-    early_bytes: int = 0
-    """Size of the signals that arrived before the start."""
+    backlog: Backlog = msgspec.field(default_factory=Backlog)
     expiring_pages: int = 0
-    """After the end: the pages that have their time of expiry."""
+    """The pages that have a time of expiry, because the run has ended."""
+    awaits_first_signal: bool = False
+    """Whether a signal has started the run, and it has received none. Such a run must not restart in a loop."""
 
     @property
     def has_started(self) -> bool:
         return self.info.start_offset >= 0
 
     @property
+    def has_leftovers(self) -> bool:
+        """Whether there are rows of pending entries or held signals."""
+        return self.pending_start < self.pending_end or bool(self.held_queues)
+
+    @property
     def history_id(self) -> str:
         """Identifies the current history among all of the workflow. It is also the seed of its `Execution`."""
         return f"{self.token}.{self.info.restarts}"
+
+    def add_expiring_key(self) -> str | None:
+        """Returns the key of the next page or signal without a time of expiry, and counts it as having one."""
+        if self.expiring_pages < self.pages:
+            self.expiring_pages += 1
+            return format_page_key(self.history_id, self.expiring_pages - 1)
+        if self.backlog.expiring_end < self.backlog.end:
+            self.backlog.expiring_end += 1
+            return format_backlog_key(self.token, self.backlog.expiring_end - 1)
+        return None
+
+    def pop_expiring_key(self) -> str | None:
+        """The reverse of `add_expiring_key`."""
+        if self.expiring_pages:
+            self.expiring_pages -= 1
+            return format_page_key(self.history_id, self.expiring_pages)
+        if self.backlog.expiring_end > self.backlog.start:
+            self.backlog.expiring_end -= 1
+            return format_backlog_key(self.token, self.backlog.expiring_end)
+        return None
 
 
 class Pending(msgspec.Struct, array_like=True):
@@ -126,6 +176,8 @@ class Pending(msgspec.Struct, array_like=True):
     """The only history that may get it; empty for a start, a signal or a cancellation."""
     published_ms: int = 0
     """When a signal or the end of a child was published; 0 for other entries."""
+    is_repeated: bool = False
+    """Whether an operator has asked to repeat the step or the child that this entry would end."""
 
 
 class Task(msgspec.Struct, array_like=True):
@@ -184,6 +236,7 @@ class QueueEntry(NamedTuple):
 encode = msgspec.msgpack.Encoder().encode
 decode_head = msgspec.msgpack.Decoder(Head).decode
 decode_pending = msgspec.msgpack.Decoder(Pending).decode
+decode_entry = msgspec.msgpack.Decoder(Entry).decode
 decode_task = msgspec.msgpack.Decoder(Task).decode
 _decode_page = msgspec.msgpack.Decoder(list[Entry]).decode
 
@@ -201,6 +254,16 @@ def format_page_key(history_id: str, page: int) -> str:
 def format_pending_key(token: str, index: int) -> str:
     """Returns the key of a pending entry."""
     return f"pending/{token}/{index}"
+
+
+def format_backlog_key(token: str, index: int) -> str:
+    """Returns the key of a signal in the backlog."""
+    return f"backlog/{token}/{index}"
+
+
+def format_reply_key(offset: int) -> str:
+    """Returns the key of the reply to the signal at `offset` of the partition's inbox."""
+    return f"reply/{offset}"
 
 
 def format_held_key(token: str, due_ms: int, index: int) -> str:
@@ -249,7 +312,7 @@ class Rows(Protocol):
     ) -> list[tuple[str, bytes]]: ...
 
 
-async def scan_pages(rows: Rows, prefix: str) -> AsyncIterator[list[tuple[str, bytes]]]:
+async def scan_pages(rows: Rows, prefix: str) -> AsyncGenerator[list[tuple[str, bytes]], None]:
     """Yields the rows whose keys begin with `prefix`, a few at a time."""
     after = None
     while page := await rows.scan(prefix, after=after, limit=_SCAN_ROWS):
@@ -265,7 +328,23 @@ async def read_history(rows: Rows, head: Head) -> list[Entry] | None:
         if data is None:
             return None
         entries += _decode_page(data)
-    return entries + _decode_page(encode(head.tail))
+    entries += _decode_page(encode(head.tail))
+    if start := next((entry for entry in entries if entry.kind == "start"), None):
+        start.version = head.info.version  # an operator may have changed it
+    return entries
+
+
+async def truncate_history(rows: Table[bytes], head: Head, length: int) -> None:
+    """Removes the entries after the first `length`. No page may be missing."""
+    while head.info.entries > length:
+        if not head.tail:
+            head.pages -= 1
+            key = format_page_key(head.history_id, head.pages)
+            head.tail = msgspec.msgpack.decode(await rows.get(key, b""), type=list[msgspec.Raw])
+            rows.delete(key)
+        head.history_bytes -= len(head.tail.pop())
+        head.info.entries -= 1
+    head.expiring_pages = min(head.expiring_pages, head.pages)
 
 
 class StoredRun(msgspec.Struct, frozen=True):
@@ -279,6 +358,8 @@ class StoredRun(msgspec.Struct, frozen=True):
     """The entries that a stuck run has not applied yet."""
     held_entries: list[Entry] = []
     """The signals and ends of children that wait for an earlier timer."""
+    backlog: list[Entry] = []
+    """The first `BACKLOG_SIGNALS_MAX` signals that wait in the table. They follow the unreceived ones of `entries`."""
 
 
 async def list_workflows(bus: Bus) -> list[str]:
@@ -318,7 +399,8 @@ class RunReader:
             if entries is not None:
                 held_entries = await _read_entries(rows, head, _list_held_keys(head))
                 pending = await _read_entries(rows, head, _list_pending_keys(head))
-                return StoredRun(head.info, head.history_id, entries, pending, held_entries)
+                backlog = await _read_backlog(rows, head, BACKLOG_SIGNALS_MAX)
+                return StoredRun(head.info, head.history_id, entries, pending, held_entries, backlog)
             history_id, head = head.history_id, await _read_head(rows, run_id)  # `run.again` has deleted the pages
             if head is not None and head.history_id == history_id:
                 break  # they have expired
@@ -328,6 +410,20 @@ class RunReader:
         """Returns the signals that wait for a run to start; none if it has started."""
         data = await (await self._open_partition(run_id)).get(RUN + run_id)
         return [] if data is None or (head := decode_head(data)).has_started else await self.read_waiting_entries(head)
+
+    async def read_unreceived_signals(self, run_id: str) -> list[Entry]:
+        """Returns all signals that a run has not received, oldest first; none for an unknown run."""
+        rows = await self._open_partition(run_id)
+        if (head := await _read_head(rows, run_id)) is None:
+            return []
+        buffered = history.find_unreceived(await read_history(rows, head) or [])
+        later = await _read_entries(rows, head, _list_held_keys(head) + _list_pending_keys(head))
+        backlog = await _read_backlog(rows, head, None)
+        return [*buffered.values(), *backlog, *(entry for entry in later if entry.kind == "signal")]
+
+    async def read_reply(self, run_id: str, offset: int) -> bytes | None:
+        """Returns the encoded reply to the signal at `offset` of the inbox; None if there is none."""
+        return await (await self._open_partition(run_id)).get(format_reply_key(offset))
 
     async def iter_runs(self, prefix: str = "", *, after: str | None = None) -> AsyncIterator[RunInfo]:
         """Yields the runs whose ids begin with `prefix` and sort after `after`, in the order of their ids."""
@@ -345,12 +441,13 @@ class RunReader:
             after_key = rows[-1].key
 
     async def read_waiting_entries(self, head: Head) -> list[Entry]:
-        """Returns the entries that are pending or held, including early signals."""
+        """Returns the entries that are pending or held, and the first of the backlog, which has the early signals."""
         keys = _list_pending_keys(head) + _list_held_keys(head)
-        if not keys:
+        if not keys and head.backlog.is_empty:
             return []
         rows = await self._open_partition(head.info.id)
-        return [decode_pending(data).entry for key in keys if (data := await rows.get(key))]
+        backlog = await _read_backlog(rows, head, BACKLOG_SIGNALS_MAX)
+        return backlog + [decode_pending(data).entry for key in keys if (data := await rows.get(key))]
 
     async def list_stuck_ids(self, *, after: str | None = None, limit: int | None = None) -> list[str]:
         """Returns the ids of the stuck runs, sorted. It does not read the other runs."""
@@ -383,3 +480,13 @@ def _list_held_keys(head: Head) -> list[str]:
 async def _read_entries(rows: Rows, head: Head, keys: list[str]) -> list[Entry]:
     stored = [decode_pending(data) for key in keys if (data := await rows.get(key))]
     return [row.entry for row in stored if row.history_id in ("", head.history_id)]
+
+
+async def _read_backlog(rows: Rows, head: Head, limit: int | None) -> list[Entry]:
+    signals: list[Entry] = []
+    for index in range(head.backlog.start, head.backlog.end):
+        if len(signals) == limit:
+            break
+        if (data := await rows.get(format_backlog_key(head.token, index))) is not None:
+            signals.append(decode_entry(data))
+    return signals

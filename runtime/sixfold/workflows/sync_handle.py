@@ -48,6 +48,22 @@ class SyncRunHandle(Generic[R]):
         """Like `RunHandle.signal`."""
         self._call(lambda handle: handle.signal(event))
 
+    def request(self, event: AnyEvent, reply_type: Any = Any, *, timeout_s: float | None = None) -> Any:
+        """Like `RunHandle.request`. The default of `timeout_s` is the timeout of the client."""
+        wait_s = self._select_timeout(timeout_s)
+        return self._call(lambda handle: handle.request(event, reply_type, timeout_s=wait_s), has_own_timeout=True)
+
+    def unreceived_signals(self) -> list[Any]:
+        """Like `RunHandle.unreceived_signals`."""
+        return self._call(RunHandle.unreceived_signals)
+
+    def wait_for_state(
+        self, name: str, until: Callable[[Any], object] | None = None, *, timeout_s: float | None = None
+    ) -> Any:
+        """Like `RunHandle.wait_for_state`. The default of `timeout_s` is the timeout of the client."""
+        wait_s = self._select_timeout(timeout_s)
+        return self._call(lambda handle: handle.wait_for_state(name, until, timeout_s=wait_s), has_own_timeout=True)
+
     def query(self, name: str) -> Any:
         """Like `RunHandle.query`."""
         return self._call(lambda handle: handle.query(name))
@@ -68,9 +84,9 @@ class SyncRunHandle(Generic[R]):
         """Like `RunHandle.terminate`."""
         return self._call(RunHandle.terminate)
 
-    def resume(self) -> bool:
+    def resume(self, *, version: int | None = None) -> bool:
         """Like `RunHandle.resume`."""
-        return self._call(RunHandle.resume)
+        return self._call(lambda handle: handle.resume(version=version))
 
     def _call(self, operation: Callable[[RunHandle[R]], Awaitable[T]], *, has_own_timeout: bool = False) -> T:
         def call(client: Client) -> Awaitable[T]:

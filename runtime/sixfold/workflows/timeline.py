@@ -8,6 +8,7 @@ from typing import Any, Literal
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold.workflows import history, stored_values
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.store import RunInfo, StoredRun
 
@@ -49,12 +50,14 @@ def build_spans(run: StoredRun) -> list[Span]:
     spans: list[Span] = []
     open_spans: dict[int, Span] = {}
     previous_ms = 0
-    for entry in run.entries:
+    unreceived = history.find_unreceived(run.entries)
+    waiting_status = "unreceived" if run.info.has_ended else "waiting"
+    for position, entry in enumerate(run.entries):
         if entry.kind in ("start", "signal", "cancel", "terminate"):
             # A history does not record calls of `run.receive`. But commands show that the run waited for the signal.
             if entry.kind == "signal" and entry.commands:
                 spans.append(Span("wait", entry.name, "completed", min(previous_ms, entry.time_ms), entry.time_ms))
-            spans.append(_to_input_span(entry, "received"))
+            spans.append(_to_input_span(entry, waiting_status if position in unreceived else "received"))
         elif entry.number in open_spans:
             _update_span(open_spans[entry.number], entry)
             if entry.kind != "retry":
@@ -69,15 +72,21 @@ def build_spans(run: StoredRun) -> list[Span]:
         elif entry.kind in ("start", "signal", "cancel"):
             spans.append(_to_input_span(entry, "pending"))
     info = run.info
+    spans += [_to_input_span(signal, waiting_status) for signal in run.backlog]
     _add_held([] if info.has_ended else run.held_entries, spans, open_spans)
     if info.has_ended:
         for span in open_spans.values():  # after a termination
             span.status, span.end_ms = "abandoned", info.ended_ms
-        error = str(info.failure or "")
+        error = "; ".join(filter(None, (str(info.failure or ""), _format_unfinished_steps(run.entries))))
         spans.append(Span("end", "", info.status, info.ended_ms, info.ended_ms, error=error, data=info.result))
     elif info.status == "running":
         spans += [Span("wait", name, "waiting", previous_ms, None) for name in info.waiting.signals]
     return spans
+
+
+def _format_unfinished_steps(entries: list[Entry]) -> str:
+    names = dict.fromkeys(name for entry in entries for name in entry.unfinished_steps)
+    return f"it ended while steps were in progress: {', '.join(names)}" if names else ""
 
 
 def _add_held(entries: list[Entry], spans: list[Span], open_spans: dict[int, Span]) -> None:
@@ -122,12 +131,7 @@ def _apply_command(command: Command, time_ms: int, spans: list[Span], open_spans
 
 def decode_value(data: bytes) -> Any:
     """Returns a stored value as JSON types; None if `data` is empty."""
-    if not data:
-        return None
-    try:
-        return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr)
-    except (msgspec.DecodeError, TypeError, ValueError, RecursionError):
-        return repr(data)
+    return stored_values.to_json_data(data) if data else None
 
 
 def format_name(span: Span) -> str:
@@ -156,12 +160,13 @@ def format_early_signals(signals: list[Entry]) -> str:
 
 
 def format_summary(info: RunInfo) -> str:
-    """Says what a run waits for, or why it is stuck or has failed."""
+    """Says what a run waits for, why it is stuck or has failed, and which signals it has left."""
     if info.status == "running":
         return f"waits for {format_waiting(info) or 'its worker'}"
     if info.failure is not None and info.status == "stuck":
         return info.failure.message
-    return str(info.failure or "")
+    counts = ", ".join(f"{name} ({count:,})" for name, count in info.unreceived_signals.items())
+    return "; ".join(filter(None, (str(info.failure or ""), counts and f"signals that it has not received: {counts}")))
 
 
 def format_duration(duration_ms: int) -> str:

@@ -1,14 +1,14 @@
 """`Transition`: what one message of the inbox does to its run. All of it is committed together with the message's offset.
 
 A message becomes an entry, which joins the end of the run's pending entries. The run then applies these in order,
-unless it is stuck or has not started.
+unless it is stuck. Signals that it cannot take wait in its backlog.
 """
 
 from __future__ import annotations
 
 import datetime
 import random
-from collections import deque
+from collections import Counter, deque
 
 import msgspec
 import structlog
@@ -19,22 +19,23 @@ from sixfold.functions import Retry
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
 from sixfold.worker import retry
-from sixfold.workflows import deadlines, failures, history, inbox, store
+from sixfold.workflows import deadlines, failures, history, inbox, redrive, store
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
-from sixfold.workflows.failures import StuckError, TooManySignalsError
+from sixfold.workflows.failures import OperatorRequiredError, StuckError
 from sixfold.workflows.history import Action, Command, Entry, EntryKind, Failure, Outcome, Waiting
 from sixfold.workflows.inbox import Message, Parent
+from sixfold.workflows.pending import PendingEntries
 from sixfold.workflows.store import Head, Pending, RunInfo, Task
 from sixfold_events import cloudevents
 
 EARLY_SIGNAL_S = 7 * 86400
 """How long a signal waits for its run to start."""
-EARLY_BYTES_MAX = 8_000_000
-"""Size of the signals that wait for one run to start. One commit must be able to move all of them."""
 DUPLICATE_SIGNAL_S = 86400
 """How long a run recognizes a signal that arrives twice."""
+REPLY_S = 86400
+"""How long a client can read the value of `run.reply`."""
 TAIL_BYTES_MAX = 2_000
 """Size of the entries in a run's main row, above which they move to a page."""
 ROWS_MAX, BYTES_MAX = 500, 4_000_000
@@ -44,17 +45,11 @@ _ENTRY_KINDS: dict[str, EntryKind] = {"completed": "result", "cancelled": "cance
 _PROCESS_DIED = Failure("ProcessDiedError", "the process ended or lost its partition during the attempt")
 
 
-def _list_open_commands(entries: list[Entry]) -> list[Command]:
-    """Returns the timers and children that have not ended in a history."""
-    commands: dict[int, Command] = {}
-    for entry in entries:
-        commands.pop(entry.number, None)
-        for command in entry.commands:
-            if command.kind in ("timer", "child"):
-                commands[command.number] = command
-            elif command.kind == "cancel_timer":
-                commands.pop(command.number, None)
-    return list(commands.values())
+def _is_repeatable(pending: Pending) -> bool:
+    """Whether the entry ends a step or a child without a result that the code can use."""
+    entry = pending.entry
+    is_unusable = entry.kind in ("error", "cancelled") or (entry.kind == "result" and entry.failure is not None)
+    return is_unusable and not pending.is_repeated
 
 
 class Transition:
@@ -90,22 +85,27 @@ class Transition:
         self._now_ms = effects.time_ms
         self._head: Head
         self._execution: Execution | None = None
-        self._first: deque[Pending] = deque()
-        """Entries that come before the stored pending ones."""
-        self._last: deque[Pending] = deque()
-        """Entries that come after them."""
+        self._pending: PendingEntries
         self._size_bytes = 0
+        self._start_version = 0
+        """The version that an operator has chosen for a run that is stuck at its start."""
+        self._may_repeat = False
+        """Whether an operator has resumed a run that needed one."""
+        self._unreceived: Counter[str] = Counter()
+        """The signals that the run will not receive, as far as this transition has found them."""
 
     async def apply(self, problem: Failure | None = None, *, resumes_manually: bool = False) -> None:
-        """With `problem`, the run becomes stuck and its code is not called. Raises TooManySignalsError."""
+        """With `problem`, the run becomes stuck and its code is not called."""
         data = await self._rows.get(store.RUN + self._message.run_id)
-        self._head = head = self._create_head() if data is None else store.decode_head(data)
-        info, old_status, old_failure = head.info, head.info.status, head.info.failure
+        self._head = self._create_head() if data is None else store.decode_head(data)
+        self._pending = PendingEntries(self._head, self._rows, self._now_ms)
+        old_status, old_failure = self._head.info.status, self._head.info.failure
         if not await self._accept():
             return
-        if not head.has_started:
+        if not self._head.has_started:
             self._save_early_signal()
             return
+        info = self._head.info
         self._effects.set_correlation_id(info.correlation_id)
         if problem is not None and not info.has_ended:
             self._become_stuck(problem)
@@ -120,6 +120,8 @@ class Transition:
             self._rows.delete(store.STUCK + info.id)
         self.stuck_change = (info.status == "stuck") - (old_status == "stuck")
         info.updated_ms, info.offset = self._now_ms, self._effects.record.offset
+        if info.has_ended:
+            await self._collect_signals()
         await (self._save_ended() if info.has_ended else self._save_open())
 
     def close(self, *, is_stored: bool) -> None:
@@ -142,16 +144,27 @@ class Transition:
     async def _accept(self) -> bool:
         """Returns False if the message does not change the run."""
         message, info = self._message, self._head.info
-        if message.kind == "start":
-            return await self._accept_start()
-        if message.kind == "signal":
-            return await self._accept_signal()
-        if message.kind == "attempt":
-            return await self._accept_attempt()
-        if message.kind == "continue" and info.has_ended:
-            return self._has_rows_to_expire()
-        if not self._head.has_started or info.has_ended or message.parent not in (None, info.parent):
+        match message.kind:
+            case "start":
+                return self._accept_start()
+            case "signal":
+                return await self._accept_signal()
+            case "attempt":
+                return await self._accept_attempt()
+            case "resume":
+                return await self._accept_resume()
+            case "expire":
+                self._log_expired_signals()
+                return False
+        if info.has_ended:
+            return self._accept_after_end()
+        if not self._head.has_started or message.parent not in (None, info.parent):
             return False
+        await self._accept_in_open_run()
+        return True
+
+    async def _accept_in_open_run(self) -> None:
+        message, is_stuck = self._message, self._head.info.status == "stuck"
         match message.kind:
             case "timer":
                 self._add(Entry("timer", self._now_ms, message.number), message.history_id)
@@ -161,13 +174,22 @@ class Transition:
                 self._add_published(entry, message.history_id)
             case "cancel":
                 # In a stuck run, it comes first. So the code may never reach its bug, and can undo its steps.
-                (self._first if info.status == "stuck" else self._last).append(Pending(Entry("cancel", self._now_ms)))
+                (self._pending.first if is_stuck else self._pending.last).append(Pending(Entry("cancel", self._now_ms)))
                 await self._resume()
-            case "resume":
+            case "recover":
                 await self._resume()
             case "terminate":
                 await self._terminate()
-        return True
+
+    def _accept_after_end(self) -> bool:
+        info = self._head.info
+        if self._message.kind == "terminate" and info.status == "failed":
+            info.status, info.ended_ms = (
+                "cancelled",
+                self._now_ms,
+            )  # so nobody resumes it, and `signal_with_start` can use its id
+            return True
+        return self._message.kind == "continue"
 
     def _create_head(self) -> Head:
         record = self._effects.record
@@ -177,7 +199,7 @@ class Transition:
         token = cloudevents.derive_event_id(self._message.run_id, position, 0)[:24]
         return Head(token, RunInfo(id=self._message.run_id, status="running"))
 
-    async def _accept_start(self) -> bool:
+    def _accept_start(self) -> bool:
         message, head, info = self._message, self._head, self._head.info
         if head.has_started:
             if message.parent not in (None, info.parent):
@@ -187,24 +209,82 @@ class Transition:
                 self._report("rejected", None)  # the client may be waiting for news of its start
             self._log.info("a run with this id exists; the start is ignored", action="run.exists")
             return not info.has_ended
-        while (early := await self._take_stored()) is not None:
-            self._last.append(early)
-        info.started_ms, info.start_offset, info.parent = self._now_ms, self._effects.record.offset, message.parent
-        info.correlation_id = self._effects.attributes.correlation_id or self._effects.event_id
-        self._add(self._create_event_entry("start"))
+        self._begin(self._create_event_entry("start"))
+        info.parent = message.parent
         return True
 
+    def _begin(self, start: Entry) -> None:
+        info, effects = self._head.info, self._effects
+        info.started_ms, info.start_offset = self._now_ms, effects.record.offset
+        info.correlation_id = effects.attributes.correlation_id or effects.event_id
+        if not self._head.backlog.is_empty:
+            self._ctx.unschedule(self._format_expiry_timer_name())
+        self._add(start)
+
+    def _create_start_for_signal(self) -> Entry:
+        self._head.awaits_first_signal = True
+        event = self._workflow.create_start_event(self._message.run_id)
+        return Entry("start", self._now_ms, name=event.__event__.type, data=self._workflow.encode_event(event))
+
     async def _accept_signal(self) -> bool:
-        message = self._message
-        if self._head.info.has_ended:
-            self._log.info("the run has ended; the signal is ignored", action="signal.late", type=message.name)
-            return False
+        message, info = self._message, self._head.info
         key = store.format_signal_key(message.run_id, self._effects.event_id)
         if await self._rows.get(key) is not None:
             return False
         self._rows.put(key, b"", ttl_s=DUPLICATE_SIGNAL_S)
-        self._add_published(self._create_event_entry("signal"))
+        if self._workflow.starts_on_signal(message.name):
+            info.may_restart = info.status in ("completed", "cancelled")
+            if not self._head.has_started:
+                self._begin(self._create_start_for_signal())
+        signal = self._create_event_entry("signal")
+        signal.request_offset = self._effects.record.offset if message.is_request else -1
+        self._add_published(signal)
         return True
+
+    async def _accept_resume(self) -> bool:
+        """A parent that sends it waits for the run's end again. So it gets a report if the run cannot continue."""
+        message, info = self._message, self._head.info
+        if message.parent not in (None, info.parent):
+            failure = Failure(
+                "RunNotFoundError", f"the child {info.id!r} has expired, or its id belongs to another run"
+            )
+            self._report("rejected", message.parent, failure=failure)
+            return False
+        if info.status == "stuck":
+            self._may_repeat = info.failure is not None and info.failure.type == OperatorRequiredError.__name__
+            await self._resume()
+            return True
+        if info.status == "failed" and message.parent == info.parent and await self._redrive():
+            return True
+        if info.status != "running" and message.parent is not None:
+            self._report(info.status, info.parent, info.result, info.failure)
+        return False
+
+    async def _redrive(self) -> bool:
+        """Continues a failed run from its failed step. Returns False if that is impossible."""
+        head = self._head
+        try:
+            plan = redrive.plan(await store.read_history(self._rows, head) or [])
+        except redrive.RunNotResumableError as error:
+            self._log.warning("a failed run cannot be resumed", action="run.not_resumable", reason=str(error))
+            return False
+        await store.truncate_history(self._rows, head, plan.length)
+        for pending in plan.pending:
+            pending.entry.time_ms = self._now_ms
+        self._pending.first.extend(plan.pending)
+        for timer in plan.timers:
+            self._set_timer(timer)
+        self._reopen()
+        self._log.info("a failed run continues from its failed step", action="run.resumed")
+        return True
+
+    def _log_expired_signals(self) -> None:
+        if not self._head.has_started:
+            self._log.warning(
+                "signals have waited for seven days, and their run has not started; they expire",
+                action="signal.expired",
+                type=self._message.name,
+            )
 
     def _create_event_entry(self, kind: EntryKind) -> Entry:
         message, effects = self._message, self._effects
@@ -228,16 +308,20 @@ class Transition:
         step = self._workflow.steps.get(task.name)
         policy = Retry() if step is None else step.retry
         if message.ending == "completed":
-            self._add_step_entry("result", task, data=message.data)
+            self._add_step_entry("result", task, failure, message.data)
         elif message.ending == "failed" or (is_counted and task.attempt >= policy.attempts_max):
             self._add_step_entry("error", task, failure)
         elif task.is_cancelled:
             self._add_step_entry("cancelled", task, failure)
         elif message.ending == "unrunnable":
+            if step is not None:
+                self._add_step_entry("retry", task, failure)
             task.time_ms = 0
             self._rows.put(store.WAITING + task.path, store.encode(task))
             self._become_stuck(Failure("StuckError", f"the step {task.name} runs again after a fix: {failure}"))
         elif message.ending == "released":
+            if failure is not None:  # otherwise the handler was not called
+                self._add_step_entry("retry", task, failure)
             self._schedule(task)
         else:
             self._add_step_entry("retry", task, failure)
@@ -252,11 +336,11 @@ class Transition:
         self._add(entry, task.history_id)
 
     def _add(self, entry: Entry, history_id: str = "") -> None:
-        self._last.append(Pending(entry, history_id))
+        self._pending.last.append(Pending(entry, history_id))
 
     def _add_published(self, entry: Entry, history_id: str = "") -> None:
         published_ms = deadlines.compute_published_ms(self._message, self._effects.record, self._now_ms)
-        self._last.append(Pending(entry, history_id, published_ms))
+        self._pending.last.append(Pending(entry, history_id, published_ms))
 
     async def _resume(self) -> None:
         info = self._head.info
@@ -274,9 +358,12 @@ class Transition:
             for _, data in page:
                 self._dequeue(store.decode_task(data))
         child_names = {child.name for child in self._workflow.children}
-        for command in _list_open_commands(await store.read_history(self._rows, self._head) or []):
+        entries, steps = await store.read_history(self._rows, self._head) or [], []
+        for command in history.list_open_commands(entries):
             if command.kind == "timer":
                 self._cancel_timer(command)
+            elif command.kind == "step":
+                steps.append(command.name)
             elif command.name in child_names:
                 self._send_to_child(command, "cancel")
             else:
@@ -285,55 +372,70 @@ class Transition:
                     action="child.orphaned",
                     child=f"{command.name}/{command.run_id}",
                 )
-        self._append(Entry("terminate", self._now_ms))
-        self._end(Outcome("cancelled", failure=Failure("Terminated", "the run was ended without running its code")))
+        self._append(Entry("terminate", self._now_ms, unfinished_steps=tuple(steps[: store.WAITING_COMMANDS_MAX])))
+        failure = Failure("Terminated", "the run was ended without running its code")
+        self._end(Outcome("cancelled", failure=failure, signals=tuple(history.find_unreceived(entries).values())))
 
     # From entries to commands.
 
     async def _advance(self) -> None:
         """Applies pending entries. Raises StuckError."""
         head, info = self._head, self._head.info
+        if info.status == "running" and self._message.kind in ("recover", "resume"):
+            await self._replay_with_version(self._message.number or info.version)
         for _ in range(ROWS_MAX):
             if info.status != "running" or self._size_bytes > BYTES_MAX:
                 return
-            pending = await self._take_pending()
+            pending = await self._pending.pop(self._load_execution)
             if pending is None:
                 return
             if pending.history_id not in ("", head.history_id):
                 continue
             try:
-                if not (
-                    pending.published_ms and self._held_signals.hold_if_late(pending, await self._load_execution())
-                ):
-                    await self._apply_entry(pending.entry)
-            except StuckError:
-                self._first.appendleft(pending)
-                raise
+                await self._apply_pending(pending)
+            except StuckError as error:
+                self._pending.first.appendleft(pending)
+                if not (self._may_repeat and isinstance(error, OperatorRequiredError) and _is_repeatable(pending)):
+                    raise
+                pending.is_repeated = True
+                self.close(is_stored=False)
 
-    async def _take_pending(self) -> Pending | None:
-        if self._first:
-            return self._first.popleft()
-        head = self._head
-        is_released = (
-            head.held_queues
-            and head.pending_start >= head.held_after
-            and self._held_signals.has_released(await self._load_execution())
-        )
-        if (stored := await (self._held_signals.pop_first() if is_released else self._take_stored())) is not None:
-            # With its old time, a timeout that the code sets now could be over already.
-            stored.entry.time_ms = self._now_ms
-            return stored
-        return self._last.popleft() if self._last else None
+    async def _replay_with_version(self, version: int) -> None:
+        """The run keeps its version if the code cannot replay it with the new one. Raises StuckError."""
+        info = self._head.info
+        old_version, info.version = info.version, version
+        try:
+            execution = await self._load_execution()
+        except StuckError:
+            info.version = old_version
+            raise
+        if not execution.has_started:
+            self._start_version = self._message.number
 
-    async def _take_stored(self) -> Pending | None:
-        head = self._head
-        while head.pending_start < head.pending_end:
-            key = store.format_pending_key(head.token, head.pending_start)
-            head.pending_start += 1
-            if (data := await self._rows.get(key)) is not None:  # an early signal may have expired
-                self._rows.delete(key)
-                return store.decode_pending(data)
-        return None
+    async def _apply_pending(self, pending: Pending) -> None:
+        execution, entry = await self._load_execution(), pending.entry
+        is_published = pending.published_ms > 0 and not pending.is_repeated
+        if is_published and self._pending.held_signals.hold_if_late(pending, execution):
+            return
+        if is_published and entry.kind == "signal" and self._pending.backlog.is_needed(execution):
+            self._pending.backlog.append(entry)
+            self._size_bytes += len(entry.data)
+        elif pending.is_repeated and entry.number not in execution.waiting.cancelling:
+            await self._repeat(entry, execution)
+        else:
+            await self._apply_entry(entry, execution)
+
+    async def _repeat(self, ending: Entry, execution: Execution) -> None:
+        """Starts the step or the child again that `ending` would end. A step has the same key, and all its attempts."""
+        action = execution.open_actions.get(ending.number)
+        if action is None:
+            return
+        if ending.started_ms or ending.failure:
+            await self._apply_entry(msgspec.structs.replace(ending, kind="retry", data=b""), execution)
+        if action.command.kind == "step":
+            await self._execute(action)
+        else:
+            self._send_to_child(action.command, "resume")
 
     async def _load_execution(self) -> Execution:
         head = self._head
@@ -347,33 +449,39 @@ class Transition:
             self._execution.replay(entries)
         return self._execution
 
-    async def _apply_entry(self, entry: Entry) -> None:
-        execution = await self._load_execution()
+    async def _apply_entry(self, entry: Entry, execution: Execution) -> None:
         if entry.kind == "cancel" and not execution.has_started:
+            signals = history.find_unreceived(await store.read_history(self._rows, self._head) or [])
             self._append(entry)
-            self._end(Outcome("cancelled"))
+            self._end(Outcome("cancelled", signals=tuple(signals.values())))
             return
         if not execution.accepts(entry):
             return
         if entry.kind == "start":
-            entry.version = self._head.info.version = self._workflow.version
-        try:
-            actions = execution.apply(entry)
-        except TooManySignalsError:
-            if self._message.kind == "signal" and self._size_bytes == 0:
-                self.close(is_stored=True)  # it is unchanged; otherwise each rejected signal would cost a replay
-                raise
-            self._send_to_self("signal", name=entry.name, data=entry.data)  # it returns, and can be rejected alone
-            return
+            entry.version = self._head.info.version = self._start_version or self._workflow.version
+            self._start_version = 0
+        actions = execution.apply(entry)
         self._append(entry)
         for action in actions:
             await self._execute(action)
+        for offset, reply in execution.replies.items():
+            self._rows.put(store.format_reply_key(offset), reply, ttl_s=REPLY_S)
+            self._size_bytes += len(reply)
+        if entry.received:
+            self._head.awaits_first_signal = False
         if execution.outcome is not None:
-            self._head.info.state = dict(execution.state)
+            self._head.info.state = execution.state
             (self._start_again if execution.outcome.status == "again" else self._end)(execution.outcome)
 
     def _append(self, entry: Entry) -> None:
         head, data = self._head, store.encode(entry)
+        if entry.unfinished_steps:
+            self._log.warning(
+                "a run ends while steps are in progress, so they may or may not take effect; await them, and undo work "
+                "inside run.compensation()",
+                action="run.unfinished_steps",
+                steps=list(entry.unfinished_steps),
+            )
         head.tail.append(msgspec.Raw(data))
         head.info.entries += 1
         head.history_bytes += len(data)
@@ -446,6 +554,9 @@ class Transition:
     def _format_timer_name(self, command: Command) -> str:
         return f"{self._message.run_id}/{self._head.history_id}/{command.number:09d}"  # orders equal times
 
+    def _format_expiry_timer_name(self) -> str:
+        return f"{self._message.run_id}/early-signals"
+
     def _send_to_child(self, command: Command, kind: inbox.MessageKind, name: str = "", data: bytes = b"") -> None:
         head = self._head
         parent = Parent(
@@ -454,8 +565,8 @@ class Transition:
         cls = inbox.get_message_class(command.name)
         self._ctx.emit(cls(run_id=command.run_id, kind=kind, name=name, data=data, parent=parent))
 
-    def _send_to_self(self, kind: inbox.MessageKind, name: str = "", data: bytes = b"") -> None:
-        self._ctx.emit(type(self._message)(run_id=self._message.run_id, kind=kind, name=name, data=data))
+    def _continue_later(self) -> None:
+        self._ctx.emit(type(self._message)(run_id=self._message.run_id, kind="continue"))
 
     # Changes of the status.
 
@@ -465,7 +576,7 @@ class Transition:
         info = self._head.info
         info.status, info.failure = "stuck", Failure(failure.type, failure.message[: store.REASON_CHARS_MAX])
         self._log.error(
-            "a run is stuck; it keeps its messages, and continues when a worker with fixed code starts",
+            "a run is stuck; it keeps its messages, and continues after a fix of the cause",
             action="run.stuck",
             reason=str(info.failure),
         )
@@ -475,10 +586,38 @@ class Transition:
         head, info = self._head, self._head.info
         for page in range(head.pages):
             self._rows.delete(store.format_page_key(head.history_id, page))
-        head.pages, head.tail, head.history_bytes = 0, [], 0
+        head.pages, head.expiring_pages, head.tail, head.history_bytes = 0, 0, [], 0
         info.restarts, info.entries, info.waiting = info.restarts + 1, 0, Waiting()
         start = Entry("start", self._now_ms, name=self._workflow.on.__event__.type, data=outcome.data)
-        self._first.extendleft(Pending(entry) for entry in reversed((*outcome.signals, start)))
+        self._pending.first.extendleft(Pending(entry) for entry in reversed((*outcome.signals, start)))
+
+    def _reopen(self) -> None:
+        info = self._head.info
+        info.status, info.result, info.failure, info.ended_ms = "running", b"", None, 0
+        info.unreceived_signals = {}
+        self._unreceived.clear()
+
+    async def _restart(self) -> None:
+        """Starts the next run of an id. It gets the unreceived signals from the first one that can start a run."""
+        head, info = self._head, self._head.info
+        signals = deque(history.find_unreceived(await store.read_history(self._rows, head) or []).values())
+        dropped: Counter[str] = Counter()
+        while (signal := signals.popleft() if signals else await self._pending.backlog.pop_first()) is not None:
+            if self._workflow.starts_on_signal(signal.name):
+                signals.appendleft(signal)
+                break
+            dropped[signal.name] += 1
+        if dropped:
+            self._log.warning(
+                "the next run of the id starts, so signals that the last one has not received expire",
+                action="signal.expired",
+                signals=dict(dropped),
+            )
+        self._reopen()
+        info.parent, info.state = None, {}
+        info.started_ms, info.start_offset = self._now_ms, self._effects.record.offset
+        start = self._create_start_for_signal()
+        self._start_again(Outcome("again", start.data, signals=tuple(map(history.reset, signals))))
 
     def _end(self, outcome: Outcome) -> None:
         assert outcome.status != "again"
@@ -486,6 +625,10 @@ class Transition:
         info = self._head.info
         info.status, info.result, info.failure = outcome.status, outcome.data, outcome.failure
         info.ended_ms, info.waiting = self._now_ms, Waiting()
+        is_entity = bool(self._workflow.signal_with_start) and not self._head.awaits_first_signal
+        info.may_restart = is_entity and outcome.status == "completed"
+        self._unreceived.update(signal.name for signal in outcome.signals)
+        self._unreceived.update(self._head.backlog.counts)
         self._report(outcome.status, info.parent, outcome.data, outcome.failure)
         if outcome.status == "failed":
             self._log.warning("a run has failed", action="run.failed", reason=str(outcome.failure))
@@ -503,64 +646,78 @@ class Transition:
     # The rows after the transition.
 
     def _save_early_signal(self) -> None:
-        head, (pending,) = self._head, self._last
-        head.early_bytes += len(pending.entry.data)
-        if head.pending_end >= history.SIGNALS_MAX or head.early_bytes > EARLY_BYTES_MAX:
-            raise TooManySignalsError(
-                f"{self._workflow.name}: the run {head.info.id!r} has not started, and at most {history.SIGNALS_MAX:,} "
-                f"signals with {EARLY_BYTES_MAX:,} bytes can wait for it; start the run, and send this one again"
+        head, (pending,) = self._head, self._pending.last
+        if head.backlog.is_empty:
+            message = type(self._message)(run_id=head.info.id, kind="expire", name=pending.entry.name)
+            self._ctx.schedule(
+                datetime.timedelta(seconds=EARLY_SIGNAL_S), message, name=self._format_expiry_timer_name()
             )
-        key = store.format_pending_key(head.token, head.pending_end)
-        head.pending_end += 1
-        self._rows.put(key, store.encode(pending), ttl_s=EARLY_SIGNAL_S)
+        self._pending.backlog.append(pending.entry, ttl_s=EARLY_SIGNAL_S)
         self._rows.put(store.RUN + head.info.id, store.encode(head), ttl_s=EARLY_SIGNAL_S)
 
-    async def _save_open(self) -> None:
+    async def _collect_signals(self) -> None:
+        """After the end, moves the signals that wait elsewhere to the backlog, and drops the other waiting entries."""
         head, info = self._head, self._head.info
-        if self._first:
-            head.held_after = max(head.held_after, head.pending_start)
-        head.pending_start -= len(self._first)
-        for index, pending in (*enumerate(self._first, head.pending_start), *enumerate(self._last, head.pending_end)):
-            self._rows.put(store.format_pending_key(head.token, index), store.encode(pending))
-        head.pending_end += len(self._last)
-        has_released = self._execution is not None and self._held_signals.has_released(self._execution)
-        if info.status == "running" and (head.pending_start < head.pending_end or has_released):
-            self._send_to_self("continue")
-        if self._execution is not None:
-            info.waiting = self._execution.describe_waiting(store.WAITING_COMMANDS_MAX)
-            info.state = dict(self._execution.state)
+        for _ in range(ROWS_MAX):
+            if self._size_bytes > BYTES_MAX or (pending := await self._pending.pop_leftover()) is None:
+                break
+            if pending.entry.kind == "signal":
+                self._pending.backlog.append(pending.entry)
+                self._size_bytes += len(pending.entry.data)
+                self._unreceived[pending.entry.name] += 1
+        self._pending.save()
+        if self._unreceived:
+            info.unreceived_signals = dict(Counter(info.unreceived_signals) + self._unreceived)
+        if info.may_restart and not head.has_leftovers:
+            info.may_restart = False
+            if any(map(self._workflow.starts_on_signal, info.unreceived_signals)):
+                await self._restart()
+        if self._unreceived and not info.may_restart:
+            self._log.warning(
+                "the run has ended without receiving signals; they stay with it, and `sixfold runs show` lists them",
+                action="signal.unreceived",
+                signals=dict(self._unreceived),
+            )
+
+    async def _save_open(self) -> None:
+        head, info, execution = self._head, self._head.info, self._execution
+        self._pending.save()
+        has_work = info.status == "running" and self._pending.has_next(execution)
+        if execution is not None:
+            info.waiting, info.state = execution.describe_waiting(store.WAITING_COMMANDS_MAX), execution.state
+        if not await self._set_expiry(None) or has_work:
+            self._continue_later()
         self._rows.put(store.RUN + info.id, store.encode(head))
 
     async def _save_ended(self) -> None:
-        """Deletes the pending entries, and gives the other rows their time of expiry. The main row is the last."""
-        head, retention_s = self._head, self._workflow.retention.total_seconds()
-        for _ in range(ROWS_MAX):
-            if self._size_bytes > BYTES_MAX or not self._has_rows_to_expire():
-                break
-            if head.pending_start < head.pending_end:
-                self._rows.delete(store.format_pending_key(head.token, head.pending_start))
-                head.pending_start += 1
-                continue
-            if head.held_queues:
-                await self._held_signals.pop_first()
-                continue
-            key = store.format_page_key(head.history_id, head.expiring_pages)
-            head.expiring_pages += 1
-            if (page := await self._rows.get(key)) is not None:
-                self._rows.put(key, page, ttl_s=retention_s)
-                self._size_bytes += len(page)
-        is_complete = not self._has_rows_to_expire()
-        self._rows.put(store.RUN + head.info.id, store.encode(head), ttl_s=retention_s if is_complete else None)
+        """Gives the run's rows their time of expiry. The main row is the last."""
+        head, ttl_s = self._head, None
+        if self._is_kept:
+            is_complete = not head.has_leftovers
+        else:
+            ttl_s = max(1.0, self._workflow.retention.total_seconds() - (self._now_ms - head.info.ended_ms) / 1000)
+            is_complete = await self._set_expiry(ttl_s) and not head.has_leftovers
+        self._rows.put(store.RUN + head.info.id, store.encode(head), ttl_s=ttl_s if is_complete else None)
         if not is_complete:
-            self._send_to_self("continue")
+            self._continue_later()
 
-    def _has_rows_to_expire(self) -> bool:
-        head = self._head
-        return head.pending_start < head.pending_end or bool(head.held_queues) or head.expiring_pages < head.pages
+    async def _set_expiry(self, ttl_s: float | None) -> bool:
+        """Lets the pages and the backlog expire, or with None keeps them. Returns False if some rows remain to do."""
+        for _ in range(ROWS_MAX):
+            if self._size_bytes > BYTES_MAX:
+                break
+            key = self._head.pop_expiring_key() if ttl_s is None else self._head.add_expiring_key()
+            if key is None:
+                return True
+            if (value := await self._rows.get(key)) is not None:
+                self._rows.put(key, value, ttl_s=ttl_s)
+                self._size_bytes += len(value)
+        return False
 
     @property
-    def _held_signals(self) -> deadlines.HeldSignals:
-        return deadlines.HeldSignals(self._head, self._rows)
+    def _is_kept(self) -> bool:
+        """Whether the run is a failed entity. It does not expire, because the next run would lack its state."""
+        return self._head.info.status == "failed" and bool(self._workflow.signal_with_start)
 
     @property
     def _log(self) -> structlog.stdlib.BoundLogger:

@@ -16,7 +16,7 @@ from tests.support import travel_app
 from tests.support.travel_app import TripApproved, TripWanted, travel
 from tests.support.waiting import eventually_sync
 
-from sixfold import App, Run, RunStuckError, bus, workflow
+from sixfold import App, PermanentError, Run, RunStuckError, bus, workflow
 from sixfold.cli import runs as commands
 from sixfold.clock import SystemClock
 from sixfold.testing import SyncHarness
@@ -87,6 +87,35 @@ def test_cancel_and_resume_report_their_effect(
     harness.until_idle()
     run = sixfold.json("runs", "show", "travel", "w2")
     assert (run["status"], run["timeline"][-2]["name"]) == ("cancelled", "release")
+
+
+def test_resume_continues_the_failed_runs_of_a_period_and_changes_a_version(
+    sixfold: Sixfold, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outages = ["hotel"]
+
+    async def book() -> None:
+        if outages:
+            raise PermanentError("down")
+
+    @workflow(on=TripWanted, name="travel", steps=[book], version=2)
+    async def flow(trip: TripWanted, run: Run) -> None:
+        if trip.nights == 0:
+            raise PermanentError("no nights")
+        await (run.step(book) if trip.nights == 1 else asyncio.sleep(1 // (2 - run.version)))
+
+    monkeypatch.setattr(commands, "WORKER_WAIT_S", 30)
+    with SyncHarness(flow, data_dir=sixfold.data_dir, clock=ManualClock(SystemClock().now())) as harness:
+        harness.publish(*(TripWanted(trip=f"t-{nights}", nights=nights) for nights in range(3)))
+        harness.until_idle()
+        outages.clear()
+        resume = ("runs", "resume", "travel")
+        assert "no run of travel has failed" in sixfold.run_ok(*resume, "--failed-since", "2h", "--failed-until", "1h")
+        result = sixfold.run(*resume, "--failed-since", "1h")
+        assert (result.returncode, "t-0: failed: " in result.stdout) == (1, True)
+        assert "t-2: running" in sixfold.run_ok(*resume, "t-2", "--version", "1")
+        harness.until_idle()
+        assert list_ids(sixfold, "--status", "failed") == ["t-0"]
 
 
 def test_a_run_that_the_code_cannot_replay_is_cancelled_only_by_force(

@@ -17,7 +17,7 @@ import pytest
 from tests.support.workflow_driver import START_MS, Approved, Driver, Order
 
 from sixfold import Run, workflow
-from sixfold.workflows.checksum import compute_checksum
+from sixfold.workflows.checksum import compute_checksums
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.failures import ChangedCodeError, StuckError
 
@@ -114,18 +114,18 @@ class NewModel(pydantic.BaseModel):
 
 @pytest.mark.parametrize("cls", [NewStruct, NewDataclass, NewModel])
 def test_new_fields_count_only_if_they_differ_from_their_default(cls: Any) -> None:
-    old = compute_checksum(Old("a", 1))
-    assert compute_checksum(cls(name="a", price=1.0)) == old
-    assert compute_checksum(cls(name="a", price=1.5)) != old
-    assert compute_checksum(cls(name="a", price=1.0, tags=["x"])) != old
+    old = compute_checksums(Old("a", 1)).value
+    assert compute_checksums(cls(name="a", price=1.0)).value == old
+    assert compute_checksums(cls(name="a", price=1.5)).value != old
+    assert compute_checksums(cls(name="a", price=1.0, tags=["x"])).value != old
 
 
 def test_the_checksum_is_the_same_in_each_process() -> None:
     """The number is part of the stored format."""
     program = """if True:
-        from sixfold.workflows.checksum import compute_checksum
+        from sixfold.workflows.checksum import compute_checksums
         names = set("abcdefgh")
-        print(compute_checksum([names, dict.fromkeys(names, 1.5), {frozenset(names), frozenset("xy")}, b"", None]))
+        print(compute_checksums([names, dict.fromkeys(names, 1.5), {frozenset(names), frozenset("xy")}, b"", None]).value)
     """
     outputs = {
         subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": seed}, text=True)

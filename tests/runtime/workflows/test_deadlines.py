@@ -9,7 +9,6 @@ import random
 from collections.abc import AsyncIterator
 from typing import Any
 
-import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer
 from structlog.testing import capture_logs
@@ -85,7 +84,7 @@ class Race:
     async def read_seen(self, harness: Harness, run_id: str) -> Any:
         info = await store.RunReader(harness.bus, harness.clock, self.flow.name).read_info(run_id)
         assert info is not None
-        return msgspec.msgpack.decode(info.state["received"]) if info.state else []
+        return info.state.get("received", [])
 
 
 @pytest.mark.parametrize("bus_location", BUSES, indirect=True)

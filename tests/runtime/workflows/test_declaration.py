@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import datetime
 from collections.abc import AsyncIterator
@@ -113,7 +114,8 @@ def test_a_plain_body_and_a_decorator_without_parentheses_are_rejected() -> None
     ],
 )
 def test_the_argument_and_the_context_of_a_step_are_optional(handler: Any, arguments: list[Any]) -> None:
-    assert step(name="any")(handler).build_arguments(b"\x01", "context") == arguments
+    declared = step(name="any")(handler)
+    assert declared.build_arguments(b"\x01") + ["context"] * declared.takes_context == arguments
 
 
 def test_values_have_their_annotated_types_and_ids_come_from_by() -> None:
@@ -127,6 +129,14 @@ def test_values_have_their_annotated_types_and_ids_come_from_by() -> None:
     receipt = Receipt(day=datetime.date(2024, 2, 29))
     driver = Driver(flow)
     driver.start()
-    driver.apply("result", number=1, data=flow.steps["issue-receipt"].encode_result(receipt))
+    driver.complete("issue-receipt", receipt)
     assert driver.result == receipt.day
     assert [flow.get_run_id(Order()), flow.get_run_id(Shipped(parcel=7))] == ["o-1", "7"]
+
+
+def test_a_collection_that_a_history_lacks_is_rejected_before_the_step_runs() -> None:
+    async def count() -> collections.Counter[str]:
+        raise NotImplementedError
+
+    with pytest.raises(FunctionDefinitionError, match="a history has no Counter"):
+        step()(count)

@@ -11,6 +11,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+import anyio
 import msgspec
 import pytest
 import structlog.testing
@@ -19,9 +20,9 @@ from tests.support.workflow_driver import START_MS, Approved, Driver, Order
 
 from sixfold import ChildError, PermanentError, Run, StepError, workflow
 from sixfold.errors import UsageError
-from sixfold.workflows import determinism, history, loop
+from sixfold.workflows import determinism, history, loop, stored_values
 from sixfold.workflows.execution import HAS_TIMEOUT_BUG
-from sixfold.workflows.failures import StuckError, TooManySignalsError
+from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import Entry, Failure
 
 
@@ -55,6 +56,13 @@ def drive(body: Callable[..., Any]) -> Driver:
         children=[ship],
     )
     return Driver(declare(body))
+
+
+async def cancel_anyio_scope(run: Run) -> None:
+    with anyio.move_on_after(1) as scope:
+        scope.cancel()
+        async with run.compensation():
+            await run.step(charge)
 
 
 async def test_parallel_branches_get_their_own_results() -> None:
@@ -353,7 +361,11 @@ async def poll() -> None:
         (lambda run: run.child(ship, Approved()), "ship starts with a Order, found a Approved"),
         (lambda run: run.child(ship, Order(order_id="")), "expected a run id of 1 to 500 bytes"),
         (lambda run: run.again(Order(order_id="o-2")), "for the run 'o-2', expected 'o-1'"),
-        (lambda run: run.step(charge, {1}), "argument of the step charge: .*annotate its type"),
+        (lambda run: run.step(charge, Order()), "argument of the step charge .*annotate its type"),
+        (lambda run: run.step(charge, object()), "argument of the step charge: cannot store an instance of object"),
+        (lambda run: run.reply(Order()), "run.reply got a Order"),
+        (lambda run: asyncio.get_running_loop().stop(), r"calls loop.stop, which a workflow does not support"),
+        (lambda run: cancel_anyio_scope(run), "AnyIO's cancel scopes poll"),
         (lambda run: run.step(charge, "x" * 500_000), "has 500,005 bytes, expected at most 500,000"),
         (lambda run: run.set_state("a", object()), "the state 'a' cannot be stored"),
         (lambda run: run.set_state("a", "x" * 100_000), "expected at most 100,000"),
@@ -425,11 +437,11 @@ def test_signals_wait_in_order_and_survive_timeouts_and_again() -> None:
     for note in ("late", "third", "fourth"):
         driver.signal(Approved(note=note))
     assert driver.complete("charge") == ["end again"]
-    assert msgspec.msgpack.decode(driver.execution.state["notes"]) == ["early", "late"]
+    assert driver.execution.state["notes"] == ["early", "late"]
     outcome = driver.execution.outcome
     assert outcome is not None
     assert outcome.data == driver.flow.encode_event(Order(cents=6))
-    assert [msgspec.msgpack.decode(entry.data)["note"] for entry in outcome.signals] == ["third", "fourth"]
+    assert [stored_values.to_json_data(entry.data)["note"] for entry in outcome.signals] == ["third", "fourth"]
 
 
 def test_a_cancellation_prevents_a_pending_again() -> None:
@@ -444,8 +456,7 @@ def test_a_cancellation_prevents_a_pending_again() -> None:
     assert driver.complete("charge") == ["end cancelled"]
 
 
-def test_signals_and_entries_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "SIGNALS_MAX", 2)
+def test_entries_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "ENTRIES_MAX", 5)
 
     @drive
@@ -455,8 +466,6 @@ def test_signals_and_entries_are_limited(monkeypatch: pytest.MonkeyPatch) -> Non
 
     driver.signal(Approved())
     driver.signal(Approved())
-    with pytest.raises(TooManySignalsError):
-        driver.signal(Approved())
     driver.start()
     driver.complete("charge")
     with pytest.raises(StuckError, match=r"limit of 5 entries; call run\.again"):

@@ -32,7 +32,7 @@ from sixfold.state.copartitioning import CopartitioningError
 from sixfold.telemetry import metrics
 from sixfold.testing import Faults, Harness
 from sixfold.testing.harness import LIMITS
-from sixfold.workflows import history, inbox, store, transition
+from sixfold.workflows import inbox, store, transition
 from sixfold.workflows.functions import build_functions
 
 DAY_S = 86400
@@ -266,9 +266,9 @@ async def test_a_stuck_run_can_be_cancelled_before_its_bug_or_ended_with_its_chi
         raise KeyError
 
     async with Harness(broken) as harness:
-        for run_id in "12":
-            await harness.publish(OrderPlaced(order_id=run_id), OrderApproved(order_id=run_id))
-        await harness.until_idle()
+        for cls in (OrderPlaced, OrderApproved):
+            await harness.publish(cls(order_id="1"), cls(order_id="2"))
+            await harness.until_idle()
         assert count_stuck(harness, broken) == 2
         await send(harness, broken, "cancel", "1")
         await send(harness, broken, "terminate", "2")
@@ -303,23 +303,6 @@ async def test_invalid_and_repeated_messages_do_not_change_a_run() -> None:
         await harness.until_idle()
         assert [entry.kind for entry in (await read_run(harness, wait_for_note)).entries] == ["start", "signal"]
         assert len(await harness.dead_letters(router)) == len(await harness.dead_letters(owner)) == 4
-
-
-async def test_signals_beyond_the_limit_become_dead_letters(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "SIGNALS_MAX", 1)
-
-    @workflow(by="order_id", signals=OrderApproved)
-    async def ignore(order: OrderPlaced, run: Run) -> None:
-        await asyncio.sleep(math.inf)
-
-    async with Harness(ignore) as harness:
-        for event in (*(OrderApproved(order_id="1"),) * 2, OrderPlaced(order_id="1"), OrderApproved(order_id="1")):
-            await harness.publish(event)
-            await harness.until_idle()
-        early, unread = await harness.dead_letters(ignore)
-        assert "has not started" in early.error_message
-        assert "has not received" in unread.error_message
-        assert [entry.kind for entry in (await read_run(harness, ignore)).entries] == ["signal", "start"]
 
 
 async def test_the_encrypted_field_of_an_emitted_event_is_stored_nowhere_as_plaintext() -> None:

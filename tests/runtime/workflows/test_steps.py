@@ -184,7 +184,8 @@ async def test_a_stop_waits_for_a_step_or_repeats_it_without_an_attempt(*, ends_
         (await harness.process.resources.get(scheduler.ProcessSteps)).id += 1
         harness.start()
         assert await read_result(harness, flow) == "done"
-        assert [entry.kind for entry in await read_entries(harness, flow)] == ["start", "result"]
+        kinds = [entry.kind for entry in await read_entries(harness, flow)]
+    assert kinds == (["start", "result"] if ends_in_time else ["start", "retry", "result"])
     assert attempts == ([1] if ends_in_time else [1, 1])
 
 

@@ -183,8 +183,10 @@ def test_a_field_can_be_added_or_removed_but_not_renamed(cls: Any, fields: list[
     async def call(order: Order, run: Run) -> None:
         await run.step(quote)
 
-    stored: dict[str, Any] = {name: "a" if name == "itemName" else 5 for name in fields}
-    stored |= {"type": "StructQuote"} if cls is StructQuote else {}
+    names = [name.replace("itemName", "item_name") if cls is StructQuote else name for name in fields]
+    stored = dataclasses.make_dataclass(cls.__name__, [(name, Any) for name in names])(
+        *("a" if name == "itemName" else 5 for name in fields)
+    )
     driver = Driver(call)
     driver.start()
     if fields == ["itemName", "price"]:
@@ -230,7 +232,7 @@ async def test_a_renamed_signal_is_found_by_the_check_and_makes_the_run_stuck() 
         driver.signal(Approved())
 
 
-async def test_rejected_signals_cause_no_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_signals_for_the_backlog_cause_no_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
 
     @workflow(signals=[Approved])
@@ -239,7 +241,7 @@ async def test_rejected_signals_cause_no_replay(monkeypatch: pytest.MonkeyPatch)
         await asyncio.sleep(60)
 
     monkeypatch.setattr(history, "SIGNALS_MAX", 1)
-    async with Harness(wait, allow_dead_letters=True) as harness:
+    async with Harness(wait) as harness:
         await harness.publish(Order())
         await harness.until_idle()
         await harness.publish(*[Approved()] * 5)

@@ -14,7 +14,7 @@ from sixfold_functions.serverless.release.plan import WORKFLOW, Plan
 from sixfold_functions.serverless.release.steps import Ending, ReleaseError
 
 
-@workflow(name=WORKFLOW, steps=steps.STEPS, raises=[ReleaseError])
+@workflow(name=WORKFLOW, steps=steps.STEPS, raises=[ReleaseError], start="earliest")
 async def release(request: ReleaseRequested, run: Run) -> None:
     """Checks a version, lets it take over, and returns to the version before if it does worse."""
     plan = msgspec.json.decode(request.plan, type=Plan)
