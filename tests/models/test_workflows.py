@@ -24,9 +24,11 @@ def test_a_seed_gives_the_same_history_twice(seed: int) -> None:
     assert runner.simulate("workflows", seed) == runner.simulate("workflows", seed)
 
 
-@pytest.mark.parametrize("seed", [141, 361], ids=["crashes that multiply", "a timeout after a failed group"])
-def test_a_seed_that_once_failed_passes(seed: int) -> None:
-    runner.simulate("workflows", seed)
+@pytest.mark.parametrize("mutation", ["compensation-interrupted", "defaults-rebuilt"])
+def test_an_interrupted_compensation_and_a_changed_value_are_found(mutation: str) -> None:
+    runner.simulate("workflows", 3)
+    with pytest.raises(AssertionError, match="differ"):
+        runner.simulate("workflows", 3, mutation)
 
 
 @pytest.mark.long

@@ -5,17 +5,18 @@ import dataclasses
 import datetime
 import itertools
 import json
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NoReturn
 
-from tests.models.workflows import programs
+from tests.models.workflows import programs, values
 from tests.models.workflows.programs import Call, DeclinedError, Node, Note, Start
 
-from sixfold import Event, PermanentError, Retry, Run, StepContext, TemporaryError, step, workflow
+from sixfold import Event, PermanentError, Retry, Run, StepContext, SyncStepContext, TemporaryError, step, workflow
+from sixfold.workflows import stored_values
 from sixfold_events.event import EventMeta
 
 RETENTION = datetime.timedelta(days=1)
-ATTEMPTS = {"succeeds": 1, "flaky": 3, "declined": 1, "broken": 1, "exhausted": 3, "hangs": 2}
+ATTEMPTS = {"succeeds": 1, "flaky": 3, "declined": 1, "broken": 1, "exhausted": 3, "hangs": 2, "plain": 1, "outage": 3}
 """For each kind of step, the number of its last attempt."""
 
 
@@ -41,6 +42,8 @@ class Attempt:
     """A call of a step's handler. `started` and `ended` are positions in one sequence."""
 
     call: Call
+    fields: dict[str, str] = dataclasses.field(repr=False)
+    """The other values that it got; see `values.py`."""
     key: str
     number: int
     started: int
@@ -67,6 +70,10 @@ class Application:
         """The id and the number of remaining blocks of the runs whose first command the code has changed."""
         self.has_bug = False
         """Whether the code calls a step that it has not declared."""
+        self.changed_defaults: set[str] = set()
+        """The paths of the histories for which the code has another default."""
+        self.repaired: set[str] = set()
+        """The paths of the steps whose outage is over."""
         self.signals = {signal: _define_event(Signal, f"{name}.{signal}", "run_id") for signal in programs.SIGNALS}
         self.reported = _define_event(Reported, f"{name}.reported", "path")
         self._sequence = itertools.count(1)
@@ -76,9 +83,10 @@ class Application:
                 name=kind,
                 retry=Retry(attempts_max=2 if kind == "hangs" else 3, backoff_s=0.01),
                 timeout_s=tick_s if kind == "hangs" else 3600,
-            )(self._define_handler())
+            )(self._handle_in_thread if kind == "plain" else self._handle)
             for kind in ATTEMPTS
         }
+        self.deploy_order("original")
 
         async def body(event: Started, run: Run) -> int:
             blocks = tuple(map(_parse_node, json.loads(event.blocks)))
@@ -100,19 +108,36 @@ class Application:
             body
         )
 
-    def _define_handler(self) -> Any:
-        async def handle(call: Call, ctx: StepContext) -> int:
-            attempt = Attempt(call, ctx.event_id, ctx.attempt, next(self._sequence))
-            self.attempts.append(attempt)
-            try:
-                return await self._perform(call, ctx.attempt)
-            except asyncio.CancelledError:
-                attempt.is_interrupted = True
-                raise
-            finally:
-                attempt.ended = next(self._sequence)
+    def deploy_order(self, version: str) -> None:
+        """Changes the annotations of the steps. No worker may run."""
+        self._order = order = values.ORDERS[version]
+        terms = values.TERMS["EUR"]
+        argument_type, result_type = tuple[Call, order | None, terms], tuple[int, order]  # type: ignore[valid-type]
+        for declared in self.steps.values():
+            object.__setattr__(declared, "argument_codec", stored_values.get_codec(argument_type))
+            object.__setattr__(declared, "result_codec", stored_values.get_codec(result_type))
 
-        return handle
+    def _record(self, argument: Any, ctx: StepContext | SyncStepContext) -> Attempt:
+        call, *others = argument
+        attempt = Attempt(call, values.describe(*others), ctx.event_id, ctx.attempt, next(self._sequence))
+        self.attempts.append(attempt)
+        return attempt
+
+    async def _handle(self, argument: Any, ctx: StepContext) -> Any:
+        attempt = self._record(argument, ctx)
+        try:
+            value = await self._perform(attempt.call, ctx.attempt)
+        except asyncio.CancelledError:
+            attempt.is_interrupted = True
+            raise
+        finally:
+            attempt.ended = next(self._sequence)
+        return value, self._order(attempt.call.path, values.compute_time(attempt.call.path))
+
+    def _handle_in_thread(self, argument: Any, ctx: SyncStepContext) -> Any:
+        attempt = self._record(argument, ctx)
+        attempt.ended = next(self._sequence)
+        return programs.mix(attempt.call), self._order(attempt.call.path, values.compute_time(attempt.call.path))
 
     async def _perform(self, call: Call, attempt: int) -> int:
         # As a request to an idempotent service, the work goes on while no worker waits for it.
@@ -127,9 +152,17 @@ class Application:
                 raise PermanentError("never")
             case "exhausted":
                 raise ConnectionError("never")
+            case "outage" if call.path not in self.repaired:
+                raise ConnectionError("until an operator acts")
             case "flaky" if attempt < ATTEMPTS["flaky"]:
                 raise TemporaryError("not yet")
         return programs.mix(call)
+
+
+def get_history_path(path: str) -> str:
+    """Returns the beginning that the paths of all statements of one history have."""
+    run_id, _, statement = path.rpartition("/")
+    return f"{run_id}/{statement.partition('.')[0]}"
 
 
 def to_event(cls: Any, start: Start) -> Any:
@@ -141,11 +174,19 @@ class _Host:
         self.tick_s = application.tick_s
         self._application = application
         self._run = run
+        self._order: Any = None
 
     async def step(self, call: Call) -> int:
-        handler = programs.mix if self._application.has_bug else self._application.steps[call.kind]
-        result: int = await self._run.step(handler, call)
-        return result
+        handler: Any = programs.mix if self._application.has_bug else self._application.steps[call.kind]
+        terms = values.TERMS["USD" if get_history_path(call.path) in self._application.changed_defaults else "EUR"]()
+        result: tuple[int, Any] = await self._run.step(handler, (call, self._order, terms))
+        value, order = result
+        self._order = self._order or order
+        return value
+
+    async def compensate(self, undo: Callable[[], Awaitable[None]]) -> None:
+        async with self._run.compensation():
+            await undo()
 
     async def child(self, start: Start) -> int:
         child = self._application.child

@@ -7,17 +7,17 @@ import itertools
 import json
 import random
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-import msgspec
-from tests.models.workflows import plain
-from tests.models.workflows.application import ATTEMPTS, Attempt
+from tests.models.workflows import plain, values
+from tests.models.workflows.application import ATTEMPTS, Attempt, get_history_path
 from tests.models.workflows.plain import Arrival, Results
-from tests.models.workflows.programs import Call, Note
+from tests.models.workflows.programs import Note
 from tests.models.workflows.scenario import Scenario, Script, limit
 from tests.models.workflows.system import EndedRun, System
 
+from sixfold.workflows import stored_values
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import Action, Entry
@@ -123,13 +123,13 @@ def read_arrivals(run: EndedRun) -> Iterator[Arrival]:
 
 def to_arrival(entry: Entry, action: Action | None) -> Arrival:
     if entry.kind == "signal":
-        value = msgspec.msgpack.decode(entry.data)["value"]
+        value = stored_values.to_json_data(entry.data)["value"]
         return Arrival(entry.time_ms, "signal", entry.name.rpartition(".")[2], value)
     if action is None:
         return Arrival(entry.time_ms, "start" if entry.kind == "start" else "cancel")
     if entry.kind == "timer":
         return Arrival(max(entry.time_ms, action.command.due_ms), "timer", "", action.command.due_ms)
-    return Arrival(entry.time_ms, "end", action.command.run_id or msgspec.msgpack.decode(action.data, type=Call).path)
+    return Arrival(entry.time_ms, "end", action.command.run_id or stored_values.to_json_data(action.data)[0]["path"])
 
 
 def check_entry(entry: Entry, open_actions: Mapping[int, Action]) -> None:
@@ -149,7 +149,7 @@ def check_steps(attempts: Mapping[str, list[Attempt]], expected: Results) -> Non
         if not calls:
             continue
         assert len({(call.key, call.call) for call in calls}) == 1, f"keys or arguments of one step differ: {calls}"
-        if path not in expected.cancelled:
+        if path not in expected.cancelled and calls[0].call.kind != "outage":
             numbers = {call.number for call in calls}
             assert numbers == {*range(1, ATTEMPTS[calls[0].call.kind] + 1)}, f"attempts differ: {calls}"
         # This covers a finished step that starts again, and a compensation that overtakes a cancelled step.
@@ -182,3 +182,22 @@ def check_identifiers(system: System) -> None:
         assert len(pairs) == len(paths) == len(identifiers), f"{name} differ from one for each path: {sorted(pairs)}"
     repeated = {report.path for report in system.reports if system.reports.count(report) > 1}
     assert len(system.reports) == len(pairs_by_name["ids of events"]), f"events differ: some are repeated: {repeated}"
+
+
+def check_compensations(paths: Collection[str]) -> None:
+    """Each compensation that has begun has finished. `paths` are those of the emitted events."""
+    started = [path.removesuffix("/started") for path in paths if path.endswith("/started")]
+    unfinished = sorted(path for path in started if f"{path}/finished" not in paths)
+    assert not unfinished, f"compensations differ: {unfinished} have not finished"
+
+
+def check_arguments(attempts: Iterable[Attempt]) -> None:
+    """All steps of a history get the same values, and these are the values that its first result had."""
+    first_fields: dict[str, dict[str, str]] = defaultdict(dict)
+    for attempt in attempts:
+        expected = first_fields[get_history_path(attempt.call.path)]
+        if path := attempt.fields.get("path", "").rstrip("!"):
+            expected.setdefault("path", f"{path}!")
+            expected.setdefault("at", values.format_time(values.compute_time(path)))
+        for name, value in attempt.fields.items():
+            assert expected.setdefault(name, value) == value, f"arguments differ: {attempt} got {value}, not {expected}"

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-from collections.abc import Callable
+import types
+from collections.abc import Callable, Generator, Iterator
 from unittest import mock
 
-from sixfold.workflows import deadlines, store
+from sixfold.workflows import checksum, deadlines, store, stored_values
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.history import Command, Entry
+from sixfold.workflows.loop import Handover
 from sixfold.workflows.operations import Operations
 from sixfold.workflows.step_context import StepContext
 from sixfold.workflows.transition import Transition
@@ -34,12 +36,29 @@ def derive_key_from_attempt(ctx: StepContext) -> str:
     return f"{ctx._task.path}/{ctx.attempt}"
 
 
+@types.coroutine
+def keep_task(handover: Handover) -> Generator[None, None, None]:
+    yield from ()
+
+
+@contextlib.contextmanager
+def rebuild_defaults() -> Iterator[None]:
+    """A replay calls default factories again, and the checksum leaves out their fields."""
+    with (
+        mock.patch.object(stored_values, "_get_stable_default", lambda _, field: field.get_default()),
+        mock.patch.object(checksum, "list_changed_fields", return_value=[]),
+    ):
+        yield
+
+
 MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = {
     "cancel-does-not-wait": functools.partial(mock.patch.object, Transition, "_cancel_step", end_cancelled_step),
     "gather-does-not-wait": functools.partial(mock.patch.object, Operations, "wait_for_cancelled_steps", skip_wait),
     "key-for-each-attempt": lambda: mock.patch.object(StepContext, "event_id", property(derive_key_from_attempt)),
+    "compensation-interrupted": functools.partial(mock.patch.object, Handover, "begin", keep_task),
+    "defaults-rebuilt": rebuild_defaults,
     "signal-twice": forget_signals,
     "signal-seems-late": lambda: mock.patch.object(deadlines, "compute_published_ms", lambda _, __, now_ms: now_ms),
     "changed-code-ignored": lambda: mock.patch.object(Execution, "_reconcile"),
-    "pages-never-expire": lambda: mock.patch.object(Transition, "_has_rows_to_expire", return_value=False),
+    "pages-never-expire": lambda: mock.patch.object(store.Head, "add_expiring_key", return_value=None),
 }

@@ -12,7 +12,7 @@ import contextlib
 import functools
 import random
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, NoReturn, TypeVar
 
@@ -139,7 +139,8 @@ class PlainRun:
         self._signals: list[Arrival] = []
         self._receivers: list[tuple[Sequence[str], asyncio.Event]] = []
         self._ended_steps: list[str] = []
-        self._was_cancelled = self._is_cancelled_at_end = False
+        self._compensations = 0
+        self._was_cancelled = self._is_cancelled_at_end = self._is_closed = False
 
     async def step(self, call: Call) -> int:
         return await self._perform(call.path, call)
@@ -152,6 +153,27 @@ class PlainRun:
             await self._wait(signals)
         self._signals.remove(matches[0])
         return matches[0].value
+
+    async def compensate(self, undo: Callable[[], Awaitable[None]]) -> None:
+        ended, is_cancelled = asyncio.Event(), False
+
+        async def undo_and_notify() -> None:
+            try:
+                await undo()
+            finally:
+                self._compensations -= 1
+                ended.set()
+
+        self._compensations += 1
+        task = asyncio.create_task(undo_and_notify())
+        while not ended.is_set() and not self._is_closed:
+            try:
+                await ended.wait()
+            except asyncio.CancelledError:
+                is_cancelled = True
+        if is_cancelled or self._is_closed:
+            raise asyncio.CancelledError
+        task.result()
 
     def emit(self, path: str, value: int, notes: dict[str, Note]) -> None:
         self._results.events[path] = value
@@ -250,7 +272,7 @@ class PlainRun:
         if self._main is None or not self._main.done():
             return
         while tasks := [task for task in self.loop.tasks if not task.done()]:
-            if any(task.is_cancelled_by_others and task.cancelling() for task in tasks):
+            if self._compensations or any(task.is_cancelled_by_others and task.cancelling() for task in tasks):
                 return
             for task in tasks:
                 task.cancel()
@@ -273,7 +295,7 @@ class PlainRun:
         return self._main is None and self.outcome is None
 
     def close(self) -> None:
-        self._results = Results()
+        self._results, self._is_closed = Results(), True
         while tasks := [task for task in self.loop.tasks if not task.done()]:
             for operation in self.operations.values():
                 operation.ended.set()

@@ -12,7 +12,8 @@ from sixfold import PermanentError, StepError
 from sixfold.workflows.execution import HAS_TIMEOUT_BUG
 
 SIGNALS = ("red", "green", "blue")
-STEP_KINDS = ("succeeds",) * 16 + ("flaky",) * 4 + ("declined", "broken", "exhausted", "hangs")
+SAFE_STEP_KINDS = ("succeeds",) * 13 + ("plain",) * 3 + ("flaky",) * 4
+STEP_KINDS = (*SAFE_STEP_KINDS, "declined", "broken", "exhausted", "hangs")
 TICKS_MAX = 9
 DEPTH_MAX = 3
 
@@ -43,26 +44,40 @@ class Node(NamedTuple):
         return f"{self.kind}({', '.join(str(part) for part in (self.option, self.ticks, *self.children) if part)})"
 
 
-def draw_body(rng: random.Random) -> Node:
+class Place(NamedTuple):
+    """Where a statement is drawn."""
+
+    depth: int = 0
+    is_child: bool = False
+    is_safe: bool = False
+    """Whether no error may leave it, because it is part of a compensation."""
+    has_operator: bool = False
+    """Whether a compensation may use up its attempts."""
+
+    def descend(self) -> Place:
+        return self._replace(depth=self.depth + 1)
+
+
+def draw_body(rng: random.Random, has_operator: bool) -> Node:
     """Most parts of a body catch their errors, so that the first one seldom ends the run."""
-    parts = [draw_block(rng, 0, is_child=False) for _ in range(rng.randint(1, 2))]
+    parts = [draw_block(rng, Place(has_operator=has_operator)) for _ in range(rng.randint(1, 2))]
     guarded = [Node("attempt", "errors", 0, (part, Node("block"), Node("block"))) for part in parts]
     return Node("block", children=tuple(guarded if rng.random() < 0.7 else parts))
 
 
-def draw_block(rng: random.Random, depth: int, is_child: bool) -> Node:
-    return Node("block", children=tuple(_draw_statement(rng, depth, is_child) for _ in range(rng.randint(1, 2))))
+def draw_block(rng: random.Random, place: Place) -> Node:
+    return Node("block", children=tuple(_draw_statement(rng, place) for _ in range(rng.randint(1, 2))))
 
 
-def _draw_statement(rng: random.Random, depth: int, is_child: bool) -> Node:
-    if rng.random() < 0.2 + 0.8 * depth / DEPTH_MAX:
-        return _draw_leaf(rng, is_child)
+def _draw_statement(rng: random.Random, place: Place) -> Node:
+    if rng.random() < 0.2 + 0.8 * place.depth / DEPTH_MAX:
+        return _draw_leaf(rng, place)
 
     def draw_blocks(count: int) -> tuple[Node, ...]:
-        return tuple(draw_block(rng, depth + 1, is_child) for _ in range(count))
+        return tuple(draw_block(rng, place.descend()) for _ in range(count))
 
     ticks, width = rng.randint(1, TICKS_MAX), rng.randint(2, 3)
-    match rng.choice(["gather", "wait", "group", "timeout", "timeout", "attempt", "attempt", "other"]):
+    match rng.choice(["gather", "wait", "group", "timeout", "timeout", "attempt", "saga", "saga", "other"]):
         case "gather":
             return Node("gather", rng.choice(["", "return_exceptions"]), 0, draw_blocks(width))
         case "wait":
@@ -75,21 +90,30 @@ def _draw_statement(rng: random.Random, depth: int, is_child: bool) -> Node:
             return Node("attempt", "timeouts", 0, (timeout, *draw_blocks(1), Node("block")))
         case "attempt":
             return Node("attempt", rng.choice([*CAUGHT]), 0, draw_blocks(3))
+        case "saga":
+            return Node("attempt", "nothing", 0, (*draw_blocks(1), Node("block"), _draw_compensation(rng, place)))
     kind = rng.choice(["repeat", "choose", "shield"])
     return Node(kind, children=draw_blocks(2 if kind == "choose" else 1))
 
 
-def _draw_leaf(rng: random.Random, is_child: bool) -> Node:
-    kind = rng.choices(["step", "sleep", "receive", "emit", "child", "fail"], [40, 10, 16, 8, 4, 1])[0]
+def _draw_compensation(rng: random.Random, place: Place) -> Node:
+    block = draw_block(rng, place.descend()._replace(is_safe=True))
+    has_outage = place.has_operator and rng.random() < 0.2
+    return Node("compensate", children=(Node("step", "outage", 1), block) if has_outage else (block,))
+
+
+def _draw_leaf(rng: random.Random, place: Place) -> Node:
+    weights = [40, 10, 16, 8, 4, 0 if place.is_safe else 1]
+    kind = rng.choices(["step", "sleep", "receive", "emit", "child", "fail"], weights)[0]
     ticks = 0 if rng.random() < 0.2 else rng.randint(1, TICKS_MAX)
-    if kind == "receive" and not is_child:
+    if kind == "receive" and not place.is_child:
         return Node(kind, " ".join(rng.sample(SIGNALS, rng.choice([1, 1, 2]))))
-    if kind == "child" and not is_child:
-        return Node(kind, children=(draw_block(rng, DEPTH_MAX - 1, is_child=True),))
+    if kind == "child" and not place.is_child:
+        return Node(kind, children=(draw_block(rng, place._replace(depth=DEPTH_MAX - 1, is_child=True)),))
     if kind in ("sleep", "emit", "fail"):
         return Node(kind, ticks=ticks if kind == "sleep" else 0)
-    option = rng.choice(STEP_KINDS)
-    return Node("step", option, 2 if option == "hangs" else ticks)  # two attempts time out after a tick each
+    option = rng.choice(SAFE_STEP_KINDS if place.is_safe else STEP_KINDS)
+    return Node("step", option, {"hangs": 2, "plain": 0}.get(option, ticks))  # "hangs" times out twice, after a tick
 
 
 class Call(NamedTuple):
@@ -127,6 +151,8 @@ class Host(Protocol):
 
     async def receive(self, signals: Sequence[str]) -> int: ...
 
+    async def compensate(self, undo: Callable[[], Awaitable[None]]) -> None: ...
+
     def emit(self, path: str, value: int, notes: dict[str, Note]) -> None: ...
 
     def again(self, start: Start) -> NoReturn: ...
@@ -154,7 +180,7 @@ def mix(*values: object) -> int:
 
 def get_step_outcome(call: Call) -> int | Exception:
     """What the body gets from a step after all attempts."""
-    if call.kind in ("succeeds", "flaky"):
+    if call.kind in (*SAFE_STEP_KINDS, "outage"):
         return mix(call)
     return DeclinedError(call.path) if call.kind == "declined" else StepError(call.kind, "", "")
 
@@ -242,6 +268,14 @@ class Branch:
             await self.execute(f"{path}.1", handler)
         finally:
             await self.execute(f"{path}.2", compensation)
+
+    async def _compensate(self, path: str, node: Node) -> None:
+        async def undo() -> None:
+            self._host.emit(f"{path}/started", 0, {})
+            await self._block(path, node)
+            self._host.emit(f"{path}/finished", 0, {})
+
+        await self._host.compensate(undo)
 
     async def _timeout(self, path: str, node: Node) -> None:
         task = asyncio.current_task()

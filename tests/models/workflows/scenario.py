@@ -19,7 +19,9 @@ BUSY_TICKS = 30
 PREDICTED_TICKS = 80
 CRASH_OFFSET_MAX = 300
 
-InterruptionKind = Literal["restart", "kill", "second worker", "changed code", "bug"]
+InterruptionKind = Literal[
+    "restart", "kill", "second worker", "changed code", "bug", "new constant", "new factory", "new default"
+]
 
 
 class Interruption(NamedTuple):
@@ -96,7 +98,9 @@ def draw_scenario(seed: int, tick_s: float, is_punctual: bool) -> Scenario:
 
 def _draw_interruption(rng: random.Random, is_punctual: bool) -> Interruption:
     kinds: list[InterruptionKind] = ["restart", "restart", "kill", "second worker"]
-    kind = rng.choice(kinds if is_punctual else [*kinds, "changed code", "bug"])
+    kind = rng.choice(
+        kinds if is_punctual else [*kinds, "changed code", "bug", "new constant", "new factory", "new default"]
+    )
     is_brief = kind in ("restart", "kill") and (is_punctual or rng.random() < 0.2)
     # Whole ticks hit the moments at which something happens.
     pause_ticks = rng.randint(0, 8) + rng.choice([rng.random(), rng.random() / 100])
@@ -105,7 +109,10 @@ def _draw_interruption(rng: random.Random, is_punctual: bool) -> Interruption:
 
 def _draw_script(rng: random.Random, run_id: str, tick_s: float, is_punctual: bool) -> Script:
     while True:
-        start = Start(run_id, tuple(programs.draw_body(rng) for _ in range(rng.choice([1, 1, 1, 2, 3]))))
+        start = Start(
+            run_id,
+            tuple(programs.draw_body(rng, has_operator=not is_punctual) for _ in range(rng.choice([1, 1, 1, 2, 3]))),
+        )
         schedule = [
             Arrival(round(tick * tick_s * 1000), kind, name, tick) for tick, kind, name in sorted(_draw_inputs(rng))
         ]

@@ -6,16 +6,20 @@ import asyncio
 import contextlib
 import dataclasses
 import random
+import types
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent import futures
 from typing import Any, ClassVar, NamedTuple
 from unittest import mock
 
 from tests.models.runner import EMBEDDED
-from tests.models.workflows.application import RETENTION, Application, to_event
+from tests.models.workflows import values
+from tests.models.workflows.application import RETENTION, Application, get_history_path, to_event
 from tests.models.workflows.plain import Arrival
 from tests.models.workflows.scenario import BUSY_TICKS, Interruption, Scenario, Script
 
+from sixfold import RunEndedError
 from sixfold.bus import TopicSpec
 from sixfold.clock import BootTime
 from sixfold.functions import NAMED_TIMERS_TABLE, TIMERS_TABLE
@@ -26,6 +30,7 @@ from sixfold.worker.runner import FunctionRunner
 from sixfold.workflows import inbox, store
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
+from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.history import Entry
 from sixfold.workflows.transition import EARLY_SIGNAL_S
 
@@ -96,6 +101,25 @@ class SuspendableClock(VirtualClock):
         self._suspended_s += seconds
 
 
+class JoiningExecutor(futures.ThreadPoolExecutor):
+    """Waits for each call in its thread, because virtual time would not."""
+
+    def submit(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> futures.Future[Any]:
+        future = super().submit(call, *arguments, **options)
+        futures.wait([future])
+        return future
+
+
+def allow_threads(bus: str) -> contextlib.ExitStack:
+    """Lets plain steps run in a simulation."""
+    patches = contextlib.ExitStack()
+    if bus == EMBEDDED:
+        executors = types.SimpleNamespace(ThreadPoolExecutor=JoiningExecutor)
+        patches.enter_context(mock.patch("sixfold.workflows.scheduler.futures", executors))
+        patches.enter_context(mock.patch("sixfold.testing.harness._check_simulated"))
+    return patches
+
+
 class System:
     """One execution of a scenario."""
 
@@ -134,9 +158,12 @@ class System:
                 self.started_ms = self._now_ms()
                 tasks = [asyncio.create_task(self._send_inputs(script)) for script in self._scenario.scripts]
                 tasks.append(asyncio.create_task(self._interrupt()))
+                operator = asyncio.create_task(self._operate())
                 try:
                     await asyncio.gather(*tasks)
+                    assert not operator.done(), operator.exception()
                 finally:
+                    tasks.append(operator)
                     for task in tasks:
                         task.cancel()
                     await asyncio.wait(tasks)
@@ -150,6 +177,19 @@ class System:
 
     async def _sleep(self, ticks: float) -> None:
         await self._clock.sleep(ticks * self._scenario.tick_s)
+
+    async def _operate(self) -> None:
+        """Ends the outages for which compensations wait, and resumes their runs."""
+        while not self._scenario.is_punctual:
+            await self._sleep(4)
+            for workflow, reader in self._readers.items():
+                for run_id in await reader.list_stuck_ids():
+                    info = await reader.read_info(run_id)
+                    if info and info.failure and info.failure.type == OperatorRequiredError.__name__:
+                        paths = (attempt.call.path for attempt in self.application.attempts)
+                        self.application.repaired.update(path for path in paths if path.rpartition("/")[0] == run_id)
+                        await self._harness.client.get_run(workflow, run_id).resume()
+        await asyncio.Event().wait()
 
     async def _send_inputs(self, script: Script) -> None:
         """Returns when the run has ended."""
@@ -183,7 +223,16 @@ class System:
             await (client.start(workflow, event) if script.uses_client else self._harness.publish(event))
         else:
             event = self.application.signals[arrival.name](run_id=handle.id, value=arrival.value)
-            await (handle.signal(event) if script.uses_client else self._harness.publish(event))
+            if not script.uses_client:
+                await self._harness.publish(event)
+            elif not has_started:  # a handle would wait for a worker to learn whether the run exists
+                fields = {"name": event.__event__.type, "data": workflow.encode_event(event)}
+                await handle._client.send(handle.id, "signal", **fields)
+            else:
+                with contextlib.suppress(RunEndedError):
+                    await handle.signal(event)
+                    return True
+                return False
         return True
 
     def _raise_worker_errors(self) -> None:
@@ -202,6 +251,8 @@ class System:
             return self._run_second_worker()
         if interruption.kind in ("restart", "kill"):
             return self._pause_workers(is_killed=interruption.kind == "kill")
+        if interruption.kind.startswith("new "):
+            return self._deploy_types(interruption.kind)
         return self._deploy_wrong_code(has_bug=interruption.kind == "bug")
 
     @contextlib.asynccontextmanager
@@ -249,6 +300,20 @@ class System:
         async with self._pause_workers():
             self.application.has_bug = False
             self.application.changed_histories.clear()
+
+    @contextlib.asynccontextmanager
+    async def _deploy_types(self, change: str) -> AsyncIterator[None]:
+        """Only a history with a step gets another default. Any other would keep it, and be stuck afterwards."""
+        application = self.application
+        async with self._pause_workers():
+            if change in values.ORDERS:
+                application.deploy_order(change)
+            else:
+                application.changed_defaults = {get_history_path(attempt.call.path) for attempt in application.attempts}
+        yield
+        async with self._pause_workers():
+            application.deploy_order("original")
+            application.changed_defaults = set()
 
     async def _collect(self) -> None:
         for workflow, reader in self._readers.items():
