@@ -69,6 +69,7 @@ async def fulfil(order: OrderAccepted, run: Run) -> str:
                     raise PermanentError(shipment.reason)
                 return shipment.tracking_number
     except (PermanentError, TimeoutError, asyncio.CancelledError) as error:
-        await asyncio.gather(run.step(refund, order), run.step(release, order))
-        run.emit(OrderRejected(order_id=order.order_id, reason=str(error) or "cancelled, or not approved in time"))
+        async with run.compensation():
+            await asyncio.gather(run.step(refund, order), run.step(release, order))
+            run.emit(OrderRejected(order_id=order.order_id, reason=str(error) or "cancelled, or not approved in time"))
         raise
