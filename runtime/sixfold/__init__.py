@@ -32,8 +32,7 @@ if TYPE_CHECKING:
         RunTimeoutError,
     )
     from sixfold.workflows.declaration import Workflow, step, workflow
-    from sixfold.workflows.failures import ChildError, StepError
-    from sixfold.workflows.redrive import RunNotResumableError
+    from sixfold.workflows.failures import ChildError, RunNotResumableError, StepError
     from sixfold.workflows.run import Run
     from sixfold.workflows.step_context import StepContext, SyncStepContext
     from sixfold_events import AnyEvent, EncryptedValue, Event, Field, Tombstone, event_type
@@ -115,8 +114,7 @@ _EXPORTS = {
         "RunTimeoutError",
     ),
     "sixfold.workflows.declaration": ("Workflow", "step", "workflow"),
-    "sixfold.workflows.failures": ("ChildError", "StepError"),
-    "sixfold.workflows.redrive": ("RunNotResumableError",),
+    "sixfold.workflows.failures": ("ChildError", "RunNotResumableError", "StepError"),
     "sixfold.workflows.run": ("Run",),
     "sixfold.workflows.step_context": ("StepContext", "SyncStepContext"),
     "sixfold_events": ("AnyEvent", "EncryptedValue", "Event", "Field", "Tombstone", "event_type"),

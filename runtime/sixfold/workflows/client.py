@@ -16,8 +16,8 @@ from sixfold.bus import reader as topic_reader
 from sixfold.bus.base import Bus, BusUnavailableError, Position, TopicPartition, UnknownTopicError
 from sixfold.publisher import Publisher
 from sixfold.workflows import failures, inbox, redrive, store, stored_values, timeline
+from sixfold.workflows.failures import RunNotResumableError
 from sixfold.workflows.history import Entry, Failure
-from sixfold.workflows.redrive import RunNotResumableError
 from sixfold.workflows.store import RunInfo, Status, StoredRun
 from sixfold.workflows.watcher import StatusWatcher, Subscription
 from sixfold_events import AnyEvent, DecodeError, Event
@@ -125,11 +125,13 @@ class WorkflowClient:
 
     async def check_redrive(self, workflow: str, run: StoredRun) -> None:
         """Raises RunNotResumableError unless a failed run of `workflow` and its failed children can continue."""
-        for command in redrive.plan(run.entries).children:
+        plan = redrive.plan(run.entries)
+        for command in dict.fromkeys((*plan.children, *plan.cancelled_children)):
             child = await store.RunReader(self._bus, self._clock, command.name).read_run(command.run_id)
             parent = inbox.Parent(workflow=workflow, run_id=run.info.id, history_id=run.seed, number=command.number)
             prefix = f"its child {command.name}/{command.run_id}"
-            if child is None or child.info.parent != parent or child.info.status == "cancelled":
+            is_usable = child is not None and child.info.parent == parent and child.info.status != "cancelled"
+            if child is None or not is_usable or any(entry.kind == "cancel" for entry in child.entries):
                 raise RunNotResumableError(f"{prefix} was cancelled, has expired, or could not start")
             try:
                 if child.info.status == "failed":

@@ -24,7 +24,7 @@ from sixfold.workflows.failures import (
     UnfinishedCompensationError,
 )
 from sixfold.workflows.history import Action, Command, Entry, Outcome, Waiting
-from sixfold.workflows.loop import bug_error
+from sixfold.workflows.loop import Task, bug_error
 from sixfold.workflows.operations import Operations
 from sixfold.workflows.run import Run, call_body
 
@@ -55,7 +55,7 @@ class Execution:
         self._operations = Operations(run_id, workflow.raises)
         self._loop = self._operations.loop
         self._run = Run(workflow, run_id, seed, self._operations)
-        self._main: asyncio.Task[Any] | None = None
+        self._main: Task | None = None
         self._body_outcome: Outcome | None = None
         self._is_cancel_requested = False
         self._closing_tasks: list[asyncio.Task[Any]] = []
@@ -117,6 +117,7 @@ class Execution:
         """
         if not self.accepts(entry):
             raise ValueError(f"the run does not wait for {_describe_entry(entry)}; call accepts() first")
+        random_checksum = self._operations.compute_random_checksum()
         try:
             actions = self._advance_compensation(entry) if self._fails_compensation(entry) else self._advance(entry)
             commands = tuple(action.command for action in actions)
@@ -126,6 +127,9 @@ class Execution:
             self.close()
             raise
         entry.commands, entry.received = commands, tuple(self._operations.received)
+        entry.has_replied = bool(self._operations.replies)
+        if (new_checksum := self._operations.compute_random_checksum()) != random_checksum:
+            entry.random_checksum = new_checksum
         entry.unfinished_steps = tuple(self._unfinished_steps[:_UNFINISHED_STEPS_MAX])
         for task, error in self._loop.take_new_unretrieved_errors():
             self._run.log.warning(
@@ -148,11 +152,25 @@ class Execution:
                 self._loop.take_new_unretrieved_errors()  # they were logged at that time
                 if tuple(action.command for action in actions) != entry.commands:
                     self._reconcile(position, entry, actions)
+                if entry.random_checksum and entry.random_checksum != self._operations.compute_random_checksum():
+                    raise ChangedCodeError(
+                        f"up to entry {position} ({_describe_entry(entry)}), the code has drawn other values from "
+                        "run.random() or run.uuid() than before; put new calls under `if run.version >= …`"
+                    )
         except BaseException:
             self.close()
             raise
         finally:
             self._operations.is_replaying = False
+
+    def find_timeouts(self, number: int) -> Mapping[int, int]:
+        """Returns the durations in milliseconds of the timeouts around an open step or child, by timer number."""
+        return self._operations.find_timeouts(number)
+
+    def postpone_timers(self, due_times_ms: Mapping[int, int]) -> None:
+        """Gives the open timers with these numbers another due time."""
+        for number in due_times_ms.keys() & self._operations.open.keys():
+            self._operations.keep_due_time(Command("timer", number, due_ms=due_times_ms[number]))
 
     def close(self) -> None:
         """Ends the coroutines. Their `finally` blocks run, but have no effect on the run."""
@@ -230,6 +248,8 @@ class Execution:
 
     def _advance_compensation(self, entry: Entry) -> list[Action]:
         """Raises OperatorRequiredError unless the error of `entry` is in `raises=`, and the block catches it."""
+        if entry.failure is not None and entry.failure.type == failures.RunNotResumableError.__name__:
+            return self._advance(entry)  # an operator has tried, and the child cannot continue
         operation = _describe_command(self._operations.open[entry.number].command)
         problem = OperatorRequiredError(
             f"a compensation has not finished, because its {operation} has failed "
@@ -255,7 +275,7 @@ class Execution:
         if self._loop.problem is not None:
             raise self._loop.problem
 
-    def _finish(self, main: asyncio.Task[Any]) -> None:
+    def _finish(self, main: Task) -> None:
         """As `asyncio.run` does, cancels the remaining tasks and closes async generators. Ends the run after them."""
         if self._body_outcome is None:
             self._body_outcome = self._read_outcome(main)
@@ -280,7 +300,7 @@ class Execution:
         self.outcome = self._body_outcome._replace(signals=signals)
         self._operations.issue("end", self.outcome.status)
 
-    def _read_outcome(self, main: asyncio.Task[Any]) -> Outcome:
+    def _read_outcome(self, main: Task) -> Outcome:
         if main.cancelled():
             if not self._is_cancel_requested:
                 raise _unexpected_cancellation_error()
@@ -297,7 +317,8 @@ class Execution:
                 raise bug_error(leaf)
         first = min(leaves, key=lambda leaf: isinstance(leaf, Again))  # a failure has priority
         if isinstance(first, Again):
-            return Outcome("again", first.data)
+            is_cancelled = self._is_cancel_requested and main.has_pending_cancellation
+            return Outcome("cancelled") if is_cancelled else Outcome("again", first.data)
         failure = failures.to_failure(first, self._workflow.raises)
         if first is not error:
             note = "(it left the body inside an ExceptionGroup, where only `except*` catches it)"

@@ -57,6 +57,10 @@ class UnfinishedCompensationError(StuckError):
     """An error has left the block of a compensation."""
 
 
+class RunNotResumableError(errors.SixfoldError):
+    """A failed run cannot continue from its failed step. The message says why."""
+
+
 class Again(BaseException):
     """Ends the body after `run.again`. It is no `Exception`, so that `except Exception` does not stop it."""
 

@@ -119,11 +119,15 @@ class Entry(msgspec.Struct, omit_defaults=True):
     request_offset: int = -1
     """For a signal whose sender waits for `run.reply`: its offset in the inbox."""
     commands: tuple[Command, ...] = ()
-    """What the code did after this entry, ordered by number. `Execution.apply` sets it and the next two fields."""
+    """What the code did after this entry, ordered by number. `Execution.apply` sets it and the following fields."""
     received: tuple[int, ...] = ()
     """Positions in the history of the signals that the code received after this entry."""
     unfinished_steps: tuple[str, ...] = ()
     """Names of the steps that were in progress when the body or the run ended after this entry."""
+    has_replied: bool = False
+    """Whether the code answered a request after this entry."""
+    random_checksum: int = 0
+    """Of the state of `run.random()`, if the code used it after this entry."""
 
 
 class Outcome(NamedTuple):
@@ -171,4 +175,6 @@ def find_unreceived(entries: Sequence[Entry]) -> dict[int, Entry]:
 
 def reset(entry: Entry) -> Entry:
     """Returns a copy of `entry` as it was before a run applied it."""
-    return msgspec.structs.replace(entry, commands=(), received=(), unfinished_steps=())
+    return msgspec.structs.replace(
+        entry, commands=(), received=(), unfinished_steps=(), has_replied=False, random_checksum=0
+    )

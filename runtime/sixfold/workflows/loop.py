@@ -2,7 +2,7 @@
 
 This is the only module that uses private parts of asyncio: `_enter_task`, `_leave_task`, `Handle._run`,
 `_timer_handle_cancelled`, `Future._log_traceback`, `Future._exception`, `Future._asyncio_future_blocking`,
-`Task._log_destroy_pending`, and the frames of
+`Task._log_destroy_pending`, `Task._must_cancel`, `TaskGroup._errors`, `TaskGroup._parent_task`, and the frames of
 callers in asyncio.
 """
 
@@ -17,7 +17,7 @@ import math
 import sys
 import types
 import zlib
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from typing import Any, NamedTuple, NoReturn, Protocol, cast
 
 from sixfold import errors, tracebacks
@@ -25,10 +25,13 @@ from sixfold.workflows.failures import MESSAGE_CHARS_MAX, StuckError
 
 CALLBACKS_MAX = 1_000_000
 """Callbacks that may run after one entry. More mean that the body polls with `asyncio.sleep(0)`."""
+LOSES_CANCELLATIONS = sys.version_info < (3, 13)
+"""Whether a task group that raises the errors of its tasks drops a cancellation from outside (CPython's gh-116720)."""
 _CLOSE_ROUNDS_MAX = 100
 _NEVER_S = 253_402_300_800
 """The year 10000, which `datetime` cannot represent. A later timer never fires."""
 _UNFINISHED_HANDOVER = "a run.compensation() was not left by the task that entered it; use it in one `async with`"
+_TIMEOUT_CALLBACKS = ("_on_timeout", "_release_waiter")
 _AS_COMPLETED_PARAMETERS = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 _IO_METHODS = """
     add_reader add_signal_handler add_writer connect_accepted_socket connect_read_pipe connect_write_pipe
@@ -71,7 +74,15 @@ class Task(asyncio.Task[Any]):
         # The default name has a counter of the process.
         super().__init__(coroutine, loop=loop, name=name or f"Task-{number}", context=self.context)
         self._log_destroy_pending = False
-        self._is_cancel_requested = False
+        self.cancellations = 0
+        """How often other code has cancelled it, and not a timeout or a task group inside it."""
+        self.creator: Task | None = None
+        """The task that has created it. None for the body and for the task of a `Handover`."""
+
+    @property
+    def has_pending_cancellation(self) -> bool:
+        """Whether its next wait would raise CancelledError."""
+        return bool(self._must_cancel)  # type: ignore[attr-defined]
 
     @property
     def is_being_cancelled(self) -> bool:
@@ -79,18 +90,31 @@ class Task(asyncio.Task[Any]):
 
         `cancelling()` does not tell: before Python 3.13, it stays positive after a task group has failed.
         """
-        return self._is_cancel_requested and self.cancelling() > 0
+        return self.cancellations > 0 and self.cancelling() > 0
 
     def cancel(self, msg: Any = None) -> bool:
         handover = None if self._handover is None else next(iter(self._handover.list_open()), None)
         if handover is not None and handover.defer_cancellation(self):
             return False
         if sys._getframe(1).f_code.co_qualname not in ("TaskGroup._on_task_done", "Timeout._on_timeout"):
-            self._is_cancel_requested = True
+            self.cancellations += 1
         return super().cancel(msg)
 
     def __hash__(self) -> int:
         return self._hash
+
+
+class _GroupErrors(list[BaseException]):
+    """The errors of a task group, which reads them once, when it raises them. That cancels its task again if needed."""
+
+    def __init__(self, task: Task) -> None:
+        self._task, self._cancellations = task, task.cancellations
+
+    def __iter__(self) -> Iterator[BaseException]:
+        if self._task.cancellations > self._cancellations and self._task.cancelling():
+            self._task.uncancel()
+            self._task.cancel()
+        return super().__iter__()
 
 
 class _Uncancellable(Future):
@@ -133,6 +157,7 @@ class Handover(Coroutine[Any, Any, None]):
             return
         _HANDOVER.set(self)
         self._borrower = self._loop.create_task(self, name=self._owner.get_name(), context=self._owner.context)
+        self._borrower.creator = None
         self._borrower.add_done_callback(self._on_borrower_done)
         self._returned._asyncio_future_blocking = True
         yield self._returned  # to the owner; the borrower continues from here
@@ -190,8 +215,11 @@ class TaskError(NamedTuple):
 
 
 class _Timer(asyncio.TimerHandle):
-    __slots__ = ("number",)
+    __slots__ = ("duration_ms", "number", "timed_task")
     number: int
+    duration_ms: int
+    timed_task: Task | None
+    """For a timeout, the task that has set it; None for a sleep."""
 
 
 class WorkflowLoop(asyncio.AbstractEventLoop):
@@ -251,6 +279,11 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
             coro.close()
             self.fail("a task has eager_start=True, which a workflow does not support; remove it")
         task = Task(self._restore_order(coro), self, name, context)
+        task.creator = cast("Task | None", asyncio.current_task(self))
+        if LOSES_CANCELLATIONS and (caller := sys._getframe(1)).f_code is asyncio.TaskGroup.create_task.__code__:
+            group = caller.f_locals["self"]
+            if type(group._errors) is list and not group._errors:
+                group._errors = _GroupErrors(group._parent_task)
         self.tasks[task] = None
         task.add_done_callback(self._on_task_done)
         return task
@@ -275,6 +308,9 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
         due_ms = 0 if when >= _NEVER_S else max(round(max(when, 0) * 1000), self.now_ms + 1)
         handle = _Timer(when, callback, args, self, context)
         handle.number = self._timers.start_timer(due_ms)
+        handle.duration_ms = due_ms - self.now_ms
+        is_timeout = due_ms and getattr(callback, "__name__", "") in _TIMEOUT_CALLBACKS
+        handle.timed_task = cast("Task | None", asyncio.current_task(self)) if is_timeout else None
         self._handles[handle.number] = handle
         return handle
 
@@ -288,6 +324,14 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
 
     def fire_timer(self, number: int) -> None:
         self._ready.append(self._handles.pop(number))
+
+    def find_timeouts(self, task: Task | None) -> dict[int, int]:
+        """Returns the durations in milliseconds of the open timeouts of `task` and its creators, by timer number."""
+        tasks = set()
+        while task is not None:
+            tasks.add(task)
+            task = task.creator
+        return {number: handle.duration_ms for number, handle in self._handles.items() if handle.timed_task in tasks}
 
     def fail(self, problem: str, error_class: type[StuckError] = StuckError) -> NoReturn:
         """Makes the run stuck, and raises StuckError in its code."""
@@ -395,6 +439,7 @@ class WorkflowLoop(asyncio.AbstractEventLoop):
 
     def _on_task_done(self, task: Task) -> None:
         self.tasks.pop(task, None)
+        task.creator = None  # otherwise a chain of tasks would stay in memory
         if task._log_traceback:
             self._failed_tasks.append(task)
             self._newly_failed_tasks.append(task)

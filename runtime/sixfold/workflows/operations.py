@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import random
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 from sixfold.workflows.checksum import Checksums
 from sixfold.workflows.failures import ErrorClasses
 from sixfold.workflows.history import Action, Command, CommandKind, Entry, Waiting
-from sixfold.workflows.loop import Future, WorkflowLoop
+from sixfold.workflows.loop import Future, Task, WorkflowLoop
 from sixfold_events import Event
 
 _CANCELLATIONS: dict[CommandKind, CommandKind] = {
@@ -27,6 +29,7 @@ class _Completion(Future):
 
     def __init__(self, loop: WorkflowLoop, request_cancellation: Callable[[], bool]) -> None:
         super().__init__(loop)
+        self.task = cast("Task | None", asyncio.current_task(loop))
         self._request_cancellation = request_cancellation
 
     def cancel(self, msg: Any = None) -> bool:
@@ -56,6 +59,8 @@ class Operations:
         """The numbers of the steps and children that these blocks have started."""
         self.state: dict[str, bytes] = {}
         """The values of `run.set_state`."""
+        self.random: random.Random | None = None
+        """The generator of `run.random`, after its first use."""
         self.is_replaying = False
         self._completions: dict[int, _Completion] = {}
         self._waiters: dict[Future, tuple[str, ...]] = {}
@@ -108,6 +113,11 @@ class Operations:
         self._completions[number] = _Completion(self.loop, lambda: self._request_cancellation(number))
         return self._completions[number]
 
+    def find_timeouts(self, number: int) -> dict[int, int]:
+        """Returns the durations in milliseconds of the timeouts around an open step or child, by timer number."""
+        timeouts = self.loop.find_timeouts(self._completions[number].task)
+        return {timer: duration_ms for timer, duration_ms in timeouts.items() if timer < number}
+
     def complete(self, entry: Entry) -> None:
         """Ends a step or a child."""
         del self.open[entry.number]
@@ -138,6 +148,13 @@ class Operations:
         """Returns the names of the open steps that were not cancelled."""
         commands = (action.command for number, action in self.open.items() if number not in self.cancelling)
         return [command.name for command in commands if command.kind == "step"]
+
+    def compute_random_checksum(self) -> int:
+        """Returns a number that tells how far the random generator has advanced; 0 before its first use."""
+        if self.random is None:
+            return 0
+        _, (first_word, *_, position), _ = self.random.getstate()
+        return int(first_word << 10 | position) + 1
 
     def describe_waiting(self, commands_max: int | None = None) -> Waiting:
         signals = dict.fromkeys(event_type for event_types in self._waiters.values() for event_type in event_types)

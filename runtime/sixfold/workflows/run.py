@@ -54,7 +54,6 @@ class Run:
         self._seed = seed
         self._operations = operations
         self._loop = operations.loop
-        self._random: random.Random | None = None
         self._requests: dict[int, tuple[object, int]] = {}
         """The received signals that wait for a reply, by `id`, each with its `Entry.request_offset`."""
 
@@ -203,9 +202,9 @@ class Run:
 
     def random(self) -> random.Random:
         """Returns the run's random generator, which gives the same numbers in a replay. Do not use it for secrets."""
-        if self._random is None:
-            self._random = random.Random(f"{self._workflow.name}/{self.id}/{self._seed}")  # noqa: S311
-        return self._random
+        if self._operations.random is None:
+            self._operations.random = random.Random(f"{self._workflow.name}/{self.id}/{self._seed}")  # noqa: S311
+        return self._operations.random
 
     def uuid(self) -> uuid.UUID:
         """Returns a new UUID of version 4 from `random()`."""

@@ -130,6 +130,8 @@ class Head(msgspec.Struct, omit_defaults=True):
     backlog: Backlog = msgspec.field(default_factory=Backlog)
     expiring_pages: int = 0
     """The pages that have a time of expiry, because the run has ended."""
+    postponed_timers: dict[int, int] = {}
+    """The new due times of the timeouts around steps that an operator has repeated, by timer number."""
     awaits_first_signal: bool = False
     """Whether a signal has started the run, and it has received none. Such a run must not restart in a loop."""
 

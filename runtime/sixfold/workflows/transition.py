@@ -23,7 +23,7 @@ from sixfold.workflows import deadlines, failures, history, inbox, redrive, stor
 from sixfold.workflows.cache import ExecutionCache
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution
-from sixfold.workflows.failures import OperatorRequiredError, StuckError
+from sixfold.workflows.failures import OperatorRequiredError, RunNotResumableError, StuckError
 from sixfold.workflows.history import Action, Command, Entry, EntryKind, Failure, Outcome, Waiting
 from sixfold.workflows.inbox import Message, Parent
 from sixfold.workflows.pending import PendingEntries
@@ -245,35 +245,41 @@ class Transition:
         """A parent that sends it waits for the run's end again. So it gets a report if the run cannot continue."""
         message, info = self._message, self._head.info
         if message.parent not in (None, info.parent):
-            failure = Failure(
-                "RunNotFoundError", f"the child {info.id!r} has expired, or its id belongs to another run"
-            )
-            self._report("rejected", message.parent, failure=failure)
+            self._reject_resume("it has expired, or its id belongs to another run")
             return False
         if info.status == "stuck":
             self._may_repeat = info.failure is not None and info.failure.type == OperatorRequiredError.__name__
             await self._resume()
             return True
-        if info.status == "failed" and message.parent == info.parent and await self._redrive():
-            return True
-        if info.status != "running" and message.parent is not None:
-            self._report(info.status, info.parent, info.result, info.failure)
+        if info.status == "failed" and message.parent == info.parent:
+            return await self._redrive()
+        if info.status == "cancelled":
+            self._reject_resume("it was cancelled")
+        elif info.status == "completed" and message.parent is not None:
+            self._report("completed", info.parent, info.result)
         return False
+
+    def _reject_resume(self, reason: str) -> None:
+        self._log.warning("a run cannot be resumed", action="run.not_resumable", reason=reason)
+        if self._message.parent is not None:
+            self._report("rejected", self._message.parent, failure=Failure(RunNotResumableError.__name__, reason))
 
     async def _redrive(self) -> bool:
         """Continues a failed run from its failed step. Returns False if that is impossible."""
         head = self._head
         try:
             plan = redrive.plan(await store.read_history(self._rows, head) or [])
-        except redrive.RunNotResumableError as error:
-            self._log.warning("a failed run cannot be resumed", action="run.not_resumable", reason=str(error))
+        except RunNotResumableError as error:
+            self._reject_resume(str(error))
             return False
         await store.truncate_history(self._rows, head, plan.length)
         for pending in plan.pending:
             pending.entry.time_ms = self._now_ms
         self._pending.first.extend(plan.pending)
         for timer in plan.timers:
-            self._set_timer(timer)
+            self._set_timer(
+                msgspec.structs.replace(timer, due_ms=head.postponed_timers.get(timer.number, timer.due_ms))
+            )
         self._reopen()
         self._log.info("a failed run continues from its failed step", action="run.resumed")
         return True
@@ -426,12 +432,19 @@ class Transition:
             await self._apply_entry(entry, execution)
 
     async def _repeat(self, ending: Entry, execution: Execution) -> None:
-        """Starts the step or the child again that `ending` would end. A step has the same key, and all its attempts."""
+        """Starts the step or the child again that `ending` would end.
+
+        A step has the same key, and all its attempts. The timeouts around it begin again.
+        """
         action = execution.open_actions.get(ending.number)
         if action is None:
             return
         if ending.started_ms or ending.failure:
             await self._apply_entry(msgspec.structs.replace(ending, kind="retry", data=b""), execution)
+        for number, duration_ms in execution.find_timeouts(ending.number).items():
+            self._head.postponed_timers[number] = due_ms = self._now_ms + duration_ms
+            self._set_timer(Command("timer", number, due_ms=due_ms))
+        execution.postpone_timers(self._head.postponed_timers)
         if action.command.kind == "step":
             await self._execute(action)
         else:
@@ -447,6 +460,7 @@ class Transition:
                 raise StuckError("a part of the history is missing in the table; end the run by force")
             self._execution = Execution(self._workflow, head.info.id, head.history_id)
             self._execution.replay(entries)
+            self._execution.postpone_timers(head.postponed_timers)
         return self._execution
 
     async def _apply_entry(self, entry: Entry, execution: Execution) -> None:
@@ -456,6 +470,9 @@ class Transition:
             self._end(Outcome("cancelled", signals=tuple(signals.values())))
             return
         if not execution.accepts(entry):
+            return
+        if entry.kind == "timer" and entry.time_ms < self._head.postponed_timers.get(entry.number, 0):
+            self._set_timer(execution.open_actions[entry.number].command)  # this entry is for its former time
             return
         if entry.kind == "start":
             entry.version = self._head.info.version = self._start_version or self._workflow.version
@@ -587,6 +604,7 @@ class Transition:
         for page in range(head.pages):
             self._rows.delete(store.format_page_key(head.history_id, page))
         head.pages, head.expiring_pages, head.tail, head.history_bytes = 0, 0, [], 0
+        head.postponed_timers = {}
         info.restarts, info.entries, info.waiting = info.restarts + 1, 0, Waiting()
         start = Entry("start", self._now_ms, name=self._workflow.on.__event__.type, data=outcome.data)
         self._pending.first.extendleft(Pending(entry) for entry in reversed((*outcome.signals, start)))

@@ -14,7 +14,7 @@ import random
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, NoReturn, TypeVar
+from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar
 
 from tests.models.workflows import programs
 from tests.models.workflows.programs import Call, DeclinedError, Note, Start
@@ -60,17 +60,35 @@ class _Task(asyncio.Task[Any]):
 
     def __init__(self, rng: random.Random, loop: Any, coroutine: Any, **options: Any) -> None:
         self._hash = rng.getrandbits(30)
-        self.is_cancelled_by_others = False
+        self.cancellations_by_others = 0
         """Not by a timeout or a task group inside the task."""
         options.pop("eager_start", None)
         super().__init__(coroutine, loop=loop, **options)
 
     def cancel(self, msg: Any = None) -> bool:
-        self.is_cancelled_by_others |= sys._getframe(1).f_code.co_name not in ("_on_timeout", "_on_task_done")
+        self.cancellations_by_others += sys._getframe(1).f_code.co_name not in ("_on_timeout", "_on_task_done")
         return super().cancel(msg)
 
     def __hash__(self) -> int:
         return self._hash
+
+
+class _TaskGroup(asyncio.TaskGroup):
+    """Keeps a cancellation from outside when it raises errors, as the class does from Python 3.13."""
+
+    async def __aenter__(self) -> Self:
+        self._owner: Any = asyncio.current_task()
+        self._cancellations = self._owner.cancellations_by_others
+        return await super().__aenter__()
+
+    async def __aexit__(self, *error: Any) -> None:
+        try:
+            await super().__aexit__(*error)
+        except BaseExceptionGroup:
+            if self._owner.cancellations_by_others > self._cancellations and self._owner.cancelling():
+                self._owner.uncancel()
+                self._owner.cancel()
+            raise
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -126,6 +144,8 @@ class _Operation:
 
 class PlainRun:
     """The `Host` of one run, as the documentation of `Run` describes it."""
+
+    task_group = _TaskGroup if sys.version_info < (3, 13) else asyncio.TaskGroup
 
     def __init__(self, start: Start, tick_s: float, results: Results, rng: random.Random) -> None:
         self.tick_s = tick_s
@@ -272,7 +292,7 @@ class PlainRun:
         if self._main is None or not self._main.done():
             return
         while tasks := [task for task in self.loop.tasks if not task.done()]:
-            if self._compensations or any(task.is_cancelled_by_others and task.cancelling() for task in tasks):
+            if self._compensations or any(task.cancellations_by_others and task.cancelling() for task in tasks):
                 return
             for task in tasks:
                 task.cancel()
@@ -281,7 +301,7 @@ class PlainRun:
         outcome = asyncio.CancelledError() if main.cancelled() else main.exception() or main.result()
         if not isinstance(outcome, _Again):
             self._set_outcome(outcome)
-        elif self._is_cancelled_at_end:
+        elif self._is_cancelled_at_end or (self._was_cancelled and main._must_cancel):  # type: ignore[attr-defined]
             self._set_outcome(asyncio.CancelledError())
         else:
             self._start = outcome.start

@@ -144,6 +144,7 @@ class Host(Protocol):
     """What a program needs from a `Run`."""
 
     tick_s: float
+    task_group: type[asyncio.TaskGroup]
 
     async def step(self, call: Call) -> int: ...
 
@@ -312,6 +313,6 @@ class Branch:
             await asyncio.wait(tasks)
 
     async def _group(self, path: str, node: Node) -> list[int]:
-        async with asyncio.TaskGroup() as group:
+        async with self._host.task_group() as group:
             tasks = self._fork(path, node, group.create_task)
         return [task.result() for task in tasks]

@@ -29,6 +29,8 @@ async def check(cents: int) -> None: ...
 def declare(*changes: str, version: int = 1) -> AnyWorkflow:
     @workflow(on=Order, steps=[charge, check], emits=[Approved], version=version)
     async def fulfil(order: Order, run: Run) -> None:
+        for _ in range(1 + ("uuid" in changes)):
+            run.uuid()
         if "step" in changes or ("guarded step" in changes and run.version >= 2):
             await run.step(check, 1)
         await run.step(charge, order.cents + ("argument" in changes))
@@ -57,6 +59,7 @@ def driver() -> Driver:
         ("step", r"entry 0 \(start\), the history has: step charge; the code now does: step check\."),
         ("argument", "the history has: step charge; the code now does: step charge with another value"),
         ("event", r"entry 1 \(result charge\).* now does: emit driver.approved with another value"),
+        ("uuid", r"drawn other values from run\.random"),
         ("return", "the history has: emit driver.approved; the code now does: end completed"),
         ("no sleep", "the history has: timer; the code now does: end completed"),
     ],
@@ -80,6 +83,7 @@ def test_a_stored_result_of_another_type_is_reported(driver: Driver) -> None:
 
     @workflow(on=Order, steps=[charge])
     async def fulfil(order: Order, run: Run) -> None:
+        run.uuid()
         await run.step(charge, order.cents)
 
     with pytest.raises(StuckError, match="result of the step charge in the history does not have the type int"):

@@ -92,6 +92,23 @@ def test_each_cancellation_waits_for_the_end_of_the_block(body: Any, cause: str,
     assert driver.complete("release") == [f"end {status}"]
 
 
+@pytest.mark.parametrize("goes_on_with", ["step", "again"])
+def test_a_task_group_that_fails_does_not_drop_the_cancellation(goes_on_with: str) -> None:
+    @drive
+    async def driver(order: Order, run: Run) -> None:
+        try:
+            await undo_beside_failure(run)
+        except* DeclinedError:
+            pass
+        await (run.step(charge) if goes_on_with == "step" else run.again(order))
+
+    driver.start()
+    driver.fail("charge", DECLINED)
+    driver.apply("cancel")
+    driver.complete("pack")
+    assert driver.complete("release") == ["end cancelled"]
+
+
 def test_timeouts_context_variables_and_a_bare_raise_work_inside_the_block() -> None:
     variable = contextvars.ContextVar("variable", default="")
 

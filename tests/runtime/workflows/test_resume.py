@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
 import decimal
@@ -12,10 +13,11 @@ from typing import Any
 import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
-from sixfold import PermanentError, Run, RunNotResumableError, StepContext, StepError, workflow
+from sixfold import ChildError, PermanentError, Run, RunNotResumableError, StepContext, StepError, workflow
 from sixfold import clock as clocks
-from sixfold.testing import Harness
-from sixfold.workflows import transition
+from sixfold.bus import TopicSpec
+from sixfold.testing import LIMITS, Harness
+from sixfold.workflows import redrive, transition
 from sixfold.workflows.failures import StuckError
 
 pytestmark = pytest.mark.integrity
@@ -125,6 +127,73 @@ async def test_a_parent_resumes_its_child(cents: int, status: str) -> None:
             assert await handle.resume()
         await harness.until_idle()
         assert (await handle.describe()).status == status
+
+
+async def test_a_parent_resumes_all_children_that_an_outage_has_failed() -> None:
+    @workflow(children=[pay], by="order_id")
+    async def parent(batch: Batch, run: Run) -> None:
+        await asyncio.gather(*(run.child(pay, Order(order_id=name)) for name in "ab"))
+
+    BROKEN.update("ab")
+    async with Harness(parent, topics=[TopicSpec(name="pay.inbox", partitions=1)]) as harness:
+        handle = await harness.client.start(parent, Batch())
+        await harness.until_idle()
+        BROKEN.clear()
+        assert await handle.resume()
+        await handle.result()
+    assert sorted(CALLS) == ["a", "a", "b", "b"]
+
+
+async def test_a_compensation_gets_the_error_of_a_child_that_cannot_continue() -> None:
+    @workflow(children=[pay], by="order_id")
+    async def parent(batch: Batch, run: Run) -> str:
+        async with run.compensation():
+            with pytest.raises(ChildError) as raised:
+                await run.child(pay, Order(order_id="child"))
+        return raised.value.error_message
+
+    BROKEN.add("child")
+    async with Harness(parent) as harness:
+        handle = await harness.client.start(parent, Batch())
+        await harness.advance(8 * DAY_S)
+        assert await handle.resume()
+        assert "has expired" in await handle.result()
+
+
+@pytest.mark.parametrize("is_compensation", [False, True])
+async def test_the_timeouts_around_a_repeated_step_begin_again(*, is_compensation: bool) -> None:
+    @workflow(steps=[act], signals=[Approved])
+    async def refund(order: Order, run: Run) -> None:
+        async with run.compensation() if is_compensation else contextlib.nullcontext(), asyncio.timeout(60):
+            await asyncio.gather(run.step(act, "refund"))
+            await run.receive(Approved)
+
+    BROKEN.add("refund")
+    async with Harness(refund, limits=dataclasses.replace(LIMITS, cached_runs_max=0)) as harness:
+        handle = await harness.client.start(refund, Order())
+        await harness.advance(3600)
+        BROKEN.clear()
+        assert await handle.resume()
+        await harness.advance(50)
+        await handle.signal(Approved())
+        await handle.result()
+
+
+def test_a_run_that_has_replied_since_its_failure_cannot_continue() -> None:
+    @workflow(steps=[act], signals=[Approved])
+    async def answer(order: Order, run: Run) -> None:
+        signal = await run.receive(Approved)
+        try:
+            await run.step(act, "pay")
+        finally:
+            run.reply(signal, "rejected")
+
+    driver = Driver(answer)
+    driver.start()
+    driver.apply("signal", name="driver.approved", data=answer.encode_event(Approved()), request_offset=0)
+    driver.fail("act", PermanentError())
+    with pytest.raises(RunNotResumableError, match="replied to a request"):
+        redrive.plan(driver.entries)
 
 
 @dataclasses.dataclass
