@@ -319,7 +319,7 @@ def _is_volatile(first: Any, second: Any) -> bool:
     if first is second:
         return False
     cls: Any = type(first)
-    if instances.is_record(cls) and cls is type(second):
+    if type(first) is type(second) and instances.is_record(cls):
         names = value_types.index_fields(cls)
         return any(_is_volatile(getattr(first, name), getattr(second, name)) for name in names)
     return first != second or isinstance(first, datetime.date | float) or (type(first) in (int, str) and bool(first))

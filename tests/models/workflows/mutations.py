@@ -5,15 +5,14 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
-import types
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from unittest import mock
 
 from sixfold.workflows import checksum, deadlines, store, stored_values
 from sixfold.workflows.execution import Execution
 from sixfold.workflows.history import Command, Entry
-from sixfold.workflows.loop import Handover
 from sixfold.workflows.operations import Operations
+from sixfold.workflows.run import Run
 from sixfold.workflows.step_context import StepContext
 from sixfold.workflows.transition import Transition
 
@@ -36,11 +35,6 @@ def derive_key_from_attempt(ctx: StepContext) -> str:
     return f"{ctx._task.path}/{ctx.attempt}"
 
 
-@types.coroutine
-def keep_task(handover: Handover) -> Generator[None, None, None]:
-    yield from ()
-
-
 @contextlib.contextmanager
 def rebuild_defaults() -> Iterator[None]:
     """A replay calls default factories again, and the checksum leaves out their fields."""
@@ -55,7 +49,7 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
     "cancel-does-not-wait": functools.partial(mock.patch.object, Transition, "_cancel_step", end_cancelled_step),
     "gather-does-not-wait": functools.partial(mock.patch.object, Operations, "wait_for_cancelled_steps", skip_wait),
     "key-for-each-attempt": lambda: mock.patch.object(StepContext, "event_id", property(derive_key_from_attempt)),
-    "compensation-interrupted": functools.partial(mock.patch.object, Handover, "begin", keep_task),
+    "compensation-interrupted": lambda: mock.patch.object(Run, "compensation", lambda _: contextlib.nullcontext()),
     "defaults-rebuilt": rebuild_defaults,
     "signal-twice": forget_signals,
     "signal-seems-late": lambda: mock.patch.object(deadlines, "compute_published_ms", lambda _, __, now_ms: now_ms),

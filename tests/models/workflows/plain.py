@@ -14,7 +14,7 @@ import random
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar, cast
 
 from tests.models.workflows import programs
 from tests.models.workflows.programs import Call, DeclinedError, Note, Start
@@ -77,7 +77,7 @@ class _TaskGroup(asyncio.TaskGroup):
     """Keeps a cancellation from outside when it raises errors, as the class does from Python 3.13."""
 
     async def __aenter__(self) -> Self:
-        self._owner: Any = asyncio.current_task()
+        self._owner = cast("_Task", asyncio.current_task())
         self._cancellations = self._owner.cancellations_by_others
         return await super().__aenter__()
 

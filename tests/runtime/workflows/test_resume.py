@@ -181,16 +181,16 @@ async def test_the_timeouts_around_a_repeated_step_begin_again(*, is_compensatio
 
 def test_a_run_that_has_replied_since_its_failure_cannot_continue() -> None:
     @workflow(steps=[act], signals=[Approved])
-    async def answer(order: Order, run: Run) -> None:
+    async def decide(order: Order, run: Run) -> None:
         signal = await run.receive(Approved)
         try:
             await run.step(act, "pay")
         finally:
             run.reply(signal, "rejected")
 
-    driver = Driver(answer)
+    driver = Driver(decide)
     driver.start()
-    driver.apply("signal", name="driver.approved", data=answer.encode_event(Approved()), request_offset=0)
+    driver.apply("signal", name="driver.approved", data=decide.encode_event(Approved()), request_offset=0)
     driver.fail("act", PermanentError())
     with pytest.raises(RunNotResumableError, match="replied to a request"):
         redrive.plan(driver.entries)
