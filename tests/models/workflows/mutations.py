@@ -49,7 +49,7 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
     "cancel-does-not-wait": functools.partial(mock.patch.object, Transition, "_cancel_step", end_cancelled_step),
     "gather-does-not-wait": functools.partial(mock.patch.object, Operations, "wait_for_cancelled_steps", skip_wait),
     "key-for-each-attempt": lambda: mock.patch.object(StepContext, "event_id", property(derive_key_from_attempt)),
-    "compensation-interrupted": lambda: mock.patch.object(Run, "compensation", lambda _: contextlib.nullcontext()),
+    "compensation-interrupted": lambda: mock.patch.object(Run, "compensation", return_value=contextlib.nullcontext()),
     "defaults-rebuilt": rebuild_defaults,
     "signal-twice": forget_signals,
     "signal-seems-late": lambda: mock.patch.object(deadlines, "compute_published_ms", lambda _, __, now_ms: now_ms),
