@@ -41,7 +41,7 @@ async def wait() -> None:
     await asyncio.sleep(2)
 
 
-@workflow(steps=[harm, hang, wait])
+@workflow(steps=[harm, hang, wait], start="earliest")
 async def risky(event: Requested, run: Run) -> None:
     if event.id == "body":
         EXIT(1)
