@@ -42,7 +42,7 @@ async def reserve(order: Order) -> str:
     print("step reserve", flush=True)
     return "reserved"
 
-@workflow(on=Order, steps=[reserve], signals=[Approval], emits=[Stage])
+@workflow(on=Order, steps=[reserve], signals=[Approval], emits=[Stage], start="earliest")
 async def fulfil(order: Order, run: Run) -> None:
     reservation = await run.step(reserve, order)
     run.emit(Stage(id=order.id, name=reservation))

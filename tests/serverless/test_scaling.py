@@ -120,7 +120,7 @@ async def work_step() -> None:
     await asyncio.sleep(0.5)
 
 
-@workflow(on=Job, steps=[work_step], concurrency=2)
+@workflow(on=Job, steps=[work_step], concurrency=2, start="earliest")
 async def stepping(job: Job, run: Run) -> None:
     await run.step(work_step)
 
