@@ -51,7 +51,7 @@ class Runs:
         except DecodeError:
             return node
         assert isinstance(message, inbox.Message)
-        if message.kind not in _EXTERNAL_KINDS:
+        if message.kind not in _EXTERNAL_KINDS or message.is_automatic:
             return None
         node.kind, node.function, node.run_id = "run", workflow, run_id
         node.detail, node.cause_ms = f"{message.kind} {message.name}".rstrip(), message.source_ms

@@ -19,9 +19,7 @@ STATUS_SUFFIX = ".status"
 ROUTER_SUFFIX = ".route"
 """Ends the name of the function that fills the inbox."""
 
-MessageKind = Literal[
-    "start", "signal", "cancel", "terminate", "resume", "continue", "timer", "attempt", "child", "recover", "expire"
-]
+MessageKind = Literal["start", "signal", "cancel", "terminate", "resume", "continue", "timer", "attempt", "child"]
 Ending = Literal["", "completed", "failed", "cancelled", "retryable", "interrupted", "released", "unrunnable"]
 """How an attempt or a child has ended. The last four are only for attempts:
 
@@ -47,8 +45,7 @@ class Message(Event):
 
     Clients send `start` and `signal` (with `name` and `data`), `cancel`, `terminate` and `resume`. `terminate` ends a
     run without running its code. The other kinds are internal; `continue` goes on with work that exceeded one commit.
-    With a `failure`, it makes the run stuck. `recover` replays a run with the code of a new owner, and `expire` reports
-    signals whose run has not started.
+    With a `failure`, it makes the run stuck. A `timer` without a history reports signals whose run has not started.
     """
 
     run_id: str
@@ -72,6 +69,8 @@ class Message(Event):
     """For a `retryable` attempt: the minimum wait that its error asked for."""
     parent: Parent | None = None
     """For a start, a cancellation or a `resume` by a parent run."""
+    is_automatic: bool = False
+    """For a `resume`: whether a new owner has sent it, to replay the run with its code. It repeats no step."""
     is_request: bool = False
     """For a signal: whether its sender waits for `run.reply`."""
 
@@ -93,7 +92,7 @@ class StatusChanged(Event):
 @functools.cache
 def get_message_class(workflow: str) -> type[Message]:
     """Returns the event class of the topic `NAME.inbox`."""
-    cls = EventMeta("Message", (Message,), _describe(Message), type=workflow + INBOX_SUFFIX, key="run_id")
+    cls = EventMeta("Message", (Message,), _describe(Message), type=workflow + INBOX_SUFFIX, key="run_id", version=2)
     return cast("type[Message]", cls)
 
 

@@ -276,11 +276,14 @@ class Scheduler:
             stuck_runs += len(page)
             for key, value in page:
                 if value != store.RESUME_MANUALLY:
-                    self.send(state, self._message_class(run_id=key.removeprefix(store.STUCK), kind="recover"))
+                    self.send(
+                        state,
+                        self._message_class(run_id=key.removeprefix(store.STUCK), kind="resume", is_automatic=True),
+                    )
             await self._parts.committer.wait_for_capacity()
         if (self._workflow.name, state.number) not in self._shared.checked_partitions:
             for run_id in await _select_runs_to_check(rows):
-                self.send(state, self._message_class(run_id=run_id, kind="recover"))
+                self.send(state, self._message_class(run_id=run_id, kind="resume", is_automatic=True))
             self._shared.checked_partitions.add((self._workflow.name, state.number))
         queue.is_recovered, queue.stuck_runs = True, stuck_runs
 

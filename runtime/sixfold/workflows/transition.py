@@ -151,9 +151,9 @@ class Transition:
                 return await self._accept_signal()
             case "attempt":
                 return await self._accept_attempt()
-            case "resume":
+            case "resume" if not message.is_automatic:
                 return await self._accept_resume()
-            case "expire":
+            case "timer" if not message.history_id:
                 self._log_expired_signals()
                 return False
         if info.has_ended:
@@ -176,7 +176,7 @@ class Transition:
                 # In a stuck run, it comes first. So the code may never reach its bug, and can undo its steps.
                 (self._pending.first if is_stuck else self._pending.last).append(Pending(Entry("cancel", self._now_ms)))
                 await self._resume()
-            case "recover":
+            case "resume":
                 await self._resume()
             case "terminate":
                 await self._terminate()
@@ -387,7 +387,7 @@ class Transition:
     async def _advance(self) -> None:
         """Applies pending entries. Raises StuckError."""
         head, info = self._head, self._head.info
-        if info.status == "running" and self._message.kind in ("recover", "resume"):
+        if info.status == "running" and self._message.kind == "resume":
             await self._replay_with_version(self._message.number or info.version)
         for _ in range(ROWS_MAX):
             if info.status != "running" or self._size_bytes > BYTES_MAX:
@@ -666,7 +666,7 @@ class Transition:
     def _save_early_signal(self) -> None:
         head, (pending,) = self._head, self._pending.last
         if head.backlog.is_empty:
-            message = type(self._message)(run_id=head.info.id, kind="expire", name=pending.entry.name)
+            message = type(self._message)(run_id=head.info.id, kind="timer", name=pending.entry.name)
             self._ctx.schedule(
                 datetime.timedelta(seconds=EARLY_SIGNAL_S), message, name=self._format_expiry_timer_name()
             )
