@@ -58,11 +58,12 @@ class AncestorBackup:
                 raise disk.LogDamagedError(
                     f"cannot read records that volume {self._origin.volume} shares with another one: {error}"
                 ) from error
-            for event in to_redo_events(block, self._origin):
-                end = event.first_lsn + len(event.payloads) - 1
-                if end >= lsn and event.first_lsn <= last_lsn:
-                    yield event
-                    lsn = end + 1
+            # A node reads one batch at a time, and a block can have thousands.
+            start = bisect.bisect_left(block, lsn, key=lambda batch: batch.last_lsn)
+            end = bisect.bisect_right(block, last_lsn, key=lambda batch: batch.first_lsn)
+            for event in to_redo_events(block[start:end], self._origin):
+                yield event
+                lsn = event.first_lsn + len(event.payloads)
 
     def _load_block(self, lsn: int) -> list[BackupBatch]:
         """Reads the block of the backup that contains the record at `lsn`, and returns its batches."""

@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import structlog
@@ -30,8 +31,9 @@ from sixfold import clock, errors
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
 from sixfold.files import object_store
-from sixfold_functions.volume.backup import archive, chain, uploader, verify
+from sixfold_functions.volume.backup import archive, chain, restore_plan, uploader, verify
 from sixfold_functions.volume.backup import restore as building
+from sixfold_functions.volume.backup.ancestor import AncestorBackup
 from sixfold_functions.volume.backup.archive import Archive
 from sixfold_functions.volume.backup.chain import BackupBatch, IdleMarker
 from sixfold_functions.volume.cli import nodes
@@ -407,6 +409,14 @@ def test_a_clone_with_many_segments_starts_from_its_newest_checkpoint(past: Arch
         node.open(1)
         assert (node.acceptor.origin, node.acceptor.commit_lsn, node.shared.last_lsn) == (origin, 60, 60)
         node.close()
+
+
+def test_a_clone_converts_only_the_batches_that_are_read(past: Archive) -> None:
+    """Otherwise a reply takes quadratic time, and readers time out and ask again without an end."""
+    reader = AncestorBackup(past, building.find_origin(past, None, volume="again", shared=True))
+    with mock.patch.object(restore_plan, "to_redo_batch", wraps=restore_plan.to_redo_batch) as convert:
+        assert [event.first_lsn for event in reader.between(28, 33)] == [27, 29, 31, 33]
+    assert convert.call_count == 4
 
 
 def test_a_backup_without_records_is_not_called_missing() -> None:
