@@ -319,8 +319,12 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
 
     first = await scene.checkout.git("rev-parse", "HEAD~")
     await visit.task("Approve", shows="Deploy to production?")
-    await browser.click("Cancel")
-    await visit.frequent("Approve", "Approve", shows="Approve: done")
+    approve = "[...document.querySelectorAll('main button')].find((button) => button.textContent === 'Approve')"
+    await browser.run("document.querySelector('dialog').addEventListener('close', () => (window.hasClosed = true))")
+    await browser.run(f"document.querySelector('#cancel').click(), {approve}.click()")  # before the event `close`
+    await browser.wait_until("window.hasClosed")
+    await browser.click("Approve")
+    await browser.wait_for_text("Approve: done")
     await visit.task("Pipelines", shows="deploy: Succeeded")
 
     await browser.show_as(1280, 800, "dark")
@@ -328,7 +332,7 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
     await browser.show_as(1280, 800)
     await visit.frequent("#1 Log each request", "Merge", "Merge", shows="merged")
     await visit.task("Pipelines", "web", shows="Waits for approval", picture="pipeline")
-    await visit.task("Approve", "Approve", shows="Approve: done")
+    await visit.frequent("Approve", "Approve", shows="Approve: done")
     await visit.task("Pipelines", shows="review: Succeeded")
 
     await visit.frequent("Deployments", "Roll back", "Roll back", shows="Roll back: done")

@@ -210,7 +210,11 @@ async def test_a_signal_that_no_run_got_says_why() -> None:
             await harness.publish(event)
             await harness.until_idle()
         details = list_details(await trace(harness, "o-1", []), "run")
-        assert sorted(details) == ["completed", f"gets {signal}", f"{signal} is not received, because the run has ended"]
+        assert sorted(details) == [
+            "completed",
+            f"gets {signal}",
+            f"{signal} is not received, because the run has ended",
+        ]
 
 
 async def test_dead_letters_with_another_key_are_inferred_from_their_values_or_named() -> None:

@@ -199,7 +199,10 @@ function confirmed(button, text = button.dataset.text ?? "", rejection = "") {
   Object.assign(one("#confirm"), { textContent: button.textContent, className: button.className || "good" });
   dialog.returnValue = "";
   dialog.showModal();
-  return new Promise((resolve) => (dialog.onclose = () => resolve(dialog.returnValue === "confirm" ? field.value : null)));
+  return new Promise((resolve) => {
+    // The event of the previous dialog can arrive after this one has opened.
+    dialog.onclose = () => dialog.open || resolve(dialog.returnValue === "confirm" ? field.value : null);
+  });
 }
 
 const running = new Set();
