@@ -41,10 +41,10 @@ def list_fields(cls: Any) -> tuple[FieldInfo, ...]:
     return tuple(FieldInfo(name, name, hints.get(name, Any), defaults.get(name)) for name in cls._fields)
 
 
-def get_excluded_defaults(cls: Any) -> dict[str, Any]:
-    """Returns the defaults of the fields that pydantic excludes from records."""
+def index_excluded_fields(cls: Any) -> dict[str, Any]:
+    """Returns pydantic's descriptions of the fields that it excludes from records, by name."""
     fields = cls.__pydantic_fields__ if models.is_pydantic(cls) else {}
-    return {name: field.get_default(call_default_factory=True) for name, field in fields.items() if field.exclude}
+    return {name: field for name, field in fields.items() if field.exclude}
 
 
 def list_unset(value: Any) -> list[str]:
@@ -64,7 +64,7 @@ def construct(cls: Any, values: Mapping[str, Any], unset: Collection[str] = ()) 
     if isinstance(cls, msgspec.StructMeta):
         return _construct_struct(cls, fields)
     instance = object.__new__(cls)
-    fields |= get_excluded_defaults(cls)
+    fields |= {name: field.get_default(call_default_factory=True) for name, field in index_excluded_fields(cls).items()}
     if not _is_base_model(cls):
         set_attributes(instance, fields)
         return instance
@@ -95,8 +95,11 @@ def _derive_without_post_init(cls: Any) -> Any:
 
 
 def get_attributes(value: Any) -> dict[str, Any]:
-    """Returns the attributes that are no fields."""
-    return {} if isinstance(value, tuple) else models.get_other_attributes(value)
+    """Returns the attributes that are not in `list_fields`, with the fields that pydantic excludes."""
+    if isinstance(value, tuple):
+        return {}
+    excluded = {name: getattr(value, name) for name in index_excluded_fields(type(value))}
+    return models.get_other_attributes(value) | excluded
 
 
 def has_private_attributes(cls: Any) -> bool:

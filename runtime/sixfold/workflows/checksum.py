@@ -20,6 +20,7 @@ from sixfold_events.event import get_encrypted_fields
 
 _SCALARS = frozenset({type(None), bool, str, bytes})
 _REQUIRED, _VOLATILE = object(), object()
+_DISTINCTIVE_CHARS_MIN = 8
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 
 FieldChecksums = tuple[tuple[str, int], ...]
@@ -53,12 +54,21 @@ def list_changed_fields(recorded: FieldChecksums, issued: FieldChecksums) -> lis
     return [path for path, checksum in issued if checksums.get(path, checksum) != checksum]
 
 
-def format_field_values(value: object, path: str) -> list[str]:
-    """Returns the values of a field of `Checksums.defaults` as the text that a history would have for them."""
+def list_encoded_values(value: object, path: str) -> list[bytes]:
+    """Returns the bytes by which a history would show the values of a field of `Checksums.defaults`.
+
+    These are their texts, and the MessagePack of numbers. Short ones are left out: any value could have them by chance.
+    """
     normalizer = _Normalizer()
     normalizer.normalize(value, "", ())
-    values = normalizer.values[path]
-    return [element.isoformat() if isinstance(element, datetime.date) else str(element) for element in values]
+    encoded = []
+    for element in normalizer.values[path]:
+        text = element.isoformat() if isinstance(element, datetime.date) else str(element)
+        if len(text) >= _DISTINCTIVE_CHARS_MIN:
+            encoded.append(text.encode(errors="replace"))
+            if type(element) in (int, float):
+                encoded.append(_encode(normalizer.normalize(element, "", ())))
+    return encoded
 
 
 class _Normalizer:

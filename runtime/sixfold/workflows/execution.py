@@ -30,8 +30,6 @@ from sixfold.workflows.run import Run, call_body
 
 _CANCEL_ROUNDS_MAX = 100
 _UNFINISHED_STEPS_MAX = 100
-_DISTINCTIVE_CHARS_MIN = 8
-"""A shorter text could be in another value by chance."""
 _DEFAULT_ADVICE = (
     "if its default has changed, pass the old one. If it has a default factory, pass a value from run.uuid(), run.now() "
     "or a step"
@@ -63,6 +61,8 @@ class Execution:
         self._unfinished_steps: list[str] = []
         self._changed_values: dict[bytes, str] = {}
         """Default values that an emitted event has in this replay and did not have before, each with its field."""
+        self._new_defaults: dict[int, checksum.FieldChecksums] = {}
+        """By the number of a command: the fields that its argument has in this replay, and did not have before."""
         self._finalizer = weakref.finalize(self, self._loop.close)
 
     @property
@@ -127,6 +127,7 @@ class Execution:
             self.close()
             raise
         entry.commands, entry.received = commands, tuple(self._operations.received)
+        entry.new_defaults = self._new_defaults.get(entry.number, ())
         entry.has_replied = bool(self._operations.replies)
         if (new_checksum := self._operations.compute_random_checksum()) != random_checksum:
             entry.random_checksum = new_checksum
@@ -148,6 +149,8 @@ class Execution:
                 position = self._run.history_length
                 if not self.accepts(entry):
                     raise ChangedCodeError(f"the code does not wait for entry {position} ({_describe_entry(entry)})")
+                if entry.new_defaults:
+                    self._check_new_defaults(position, entry)
                 actions = self._advance(entry)
                 self._loop.take_new_unretrieved_errors()  # they were logged at that time
                 if tuple(action.command for action in actions) != entry.commands:
@@ -362,15 +365,24 @@ class Execution:
 
     def _reconcile_defaults(self, recorded: Command, action: Action) -> None:
         """An emitted event may have a new id or the time as a default, as long as no step gets that value."""
+        old_fields = dict(recorded.defaults)
+        if new_defaults := tuple(pair for pair in action.command.defaults if pair[0] not in old_fields):
+            self._new_defaults[recorded.number] = new_defaults
         for field in checksum.list_changed_fields(recorded.defaults, action.command.defaults):
             if action.event is None:
                 raise ChangedCodeError(
                     f"the {_describe_command(recorded)} has got another value in the field {field} than the code now "
                     f"passes; {_DEFAULT_ADVICE}"
                 )
-            for text in checksum.format_field_values(action.event, field):
-                if len(text) >= _DISTINCTIVE_CHARS_MIN:
-                    self._changed_values[text.encode(errors="replace")] = f"{type(action.event).__name__}.{field}"
+            for data in checksum.list_encoded_values(action.event, field):
+                self._changed_values[data] = f"{type(action.event).__name__}.{field}"
+
+    def _check_new_defaults(self, position: int, entry: Entry) -> None:
+        for field in checksum.list_changed_fields(entry.new_defaults, self._new_defaults.get(entry.number, ())):
+            raise ChangedCodeError(
+                f"the call of entry {position} ({_describe_entry(entry)}) has got another value in the field {field} "
+                f"than the code now passes; {_DEFAULT_ADVICE}"
+            )
 
     def _changed_code_error(
         self, position: int, entry: Entry, recorded: Command | None, issued: Command | None

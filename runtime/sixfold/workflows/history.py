@@ -128,6 +128,8 @@ class Entry(msgspec.Struct, omit_defaults=True):
     """Whether the code answered a request after this entry."""
     random_checksum: int = 0
     """Of the state of `run.random()`, if the code used it after this entry."""
+    new_defaults: tuple[tuple[str, int], ...] = ()
+    """For a step or a child: as `Command.defaults`, for the fields that its argument has gained since its command."""
 
 
 class Outcome(NamedTuple):
@@ -176,5 +178,5 @@ def find_unreceived(entries: Sequence[Entry]) -> dict[int, Entry]:
 def reset(entry: Entry) -> Entry:
     """Returns a copy of `entry` as it was before a run applied it."""
     return msgspec.structs.replace(
-        entry, commands=(), received=(), unfinished_steps=(), has_replied=False, random_checksum=0
+        entry, commands=(), received=(), unfinished_steps=(), has_replied=False, random_checksum=0, new_defaults=()
     )

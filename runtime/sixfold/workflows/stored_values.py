@@ -10,7 +10,9 @@ import datetime
 import decimal
 import enum
 import functools
+import re
 import uuid
+import zlib
 import zoneinfo
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar, cast
@@ -32,6 +34,7 @@ _SCALARS = frozenset({type(None), bool, float, str, bytes})
 _INT_RANGE = range(-(2**63), 2**64)
 _COLLECTIONS: dict[str, type] = {"tuple": tuple, "set": set, "frozenset": frozenset}
 _ANY = Types([Any])
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _MALFORMED = (msgspec.MsgspecError, TypeError, ValueError, LookupError, ArithmeticError, RecursionError)
 
 
@@ -91,7 +94,9 @@ class _Record(msgspec.Struct, array_like=True, omit_defaults=True):
     serialized: list[str] = []
     """Fields with types that only pydantic knows, such as URLs. They hold what its serializer returns."""
     attributes: dict[str, Any] | None = None
-    """The other attributes that do not follow from the fields; None if it had no other attributes."""
+    """The other attributes, with the fields that pydantic excludes; None if it had none."""
+    derived: dict[str, int] = {}
+    """CRC-32 values of the attributes that cannot be stored, and that the class computes from its fields."""
 
 
 class _UnknownClassError(RowValueError):
@@ -177,10 +182,33 @@ def _dump_record(value: Any, types: Types) -> _Record:
             raise RowValueError(f"{cls.__name__} has a field and an extra field named {name}; rename the field")
         record.fields[name] = _dump(element)
     if attributes := instances.get_attributes(value):
-        derived = instances.derive_attributes(cls, values)
-        stored = {name: element for name, element in attributes.items() if derived.get(name, ...) != element}
-        record.attributes = _dump(stored)
+        _dump_attributes(cls, values, attributes, record)
     return record
+
+
+def _dump_attributes(cls: type, values: dict[str, Any], attributes: dict[str, Any], record: _Record) -> None:
+    record.attributes = {}
+    for name, attribute in attributes.items():
+        types = value_types.get_attribute_types(cls, name)
+        try:
+            node = _dump(attribute, types)
+            _load(node, types)
+        except (_UnknownClassError, RowTypeError):
+            if instances.derive_attributes(cls, values).get(name, ...) != attribute:
+                raise RowValueError(
+                    f"cannot store the {type(attribute).__name__} in {cls.__name__}.{name}, which is not among the "
+                    "stored fields; keep its default, or convert it to plain data"
+                ) from None
+            record.derived[name] = _compute_checksum(attribute)
+        else:
+            record.attributes[name] = node
+
+
+def _compute_checksum(attribute: Any) -> int:
+    try:
+        return zlib.crc32(msgpack.encode(_dump(attribute)))
+    except _UnknownClassError:
+        return zlib.crc32(_ADDRESS.sub("", repr(attribute)).encode(errors="replace"))
 
 
 def _check_secrets(value: Any) -> None:
@@ -190,9 +218,6 @@ def _check_secrets(value: Any) -> None:
             f"a history would hold the encrypted field {cls.__name__}.{next(iter(encrypted))} as plaintext; use a type "
             "without it, and read the value in a step"
         )
-    for name, default in instances.get_excluded_defaults(cls).items():
-        if getattr(value, name) != default:
-            raise RowValueError(f"{cls.__name__}.{name} is excluded, so its value would be lost; keep its default")
 
 
 def _serialize_field(value: Any, name: str) -> Any:
@@ -280,9 +305,20 @@ def _load_record(record: _Record, types: Types) -> Any:
         if name in fields and _sort(instances.dump_field(value, name)) != _sort(_load(record.fields[name], _ANY)):
             raise RowTypeError(f"the validators of {cls.__name__}.{name} now change its value; undo that")
     if record.attributes is not None or instances.has_private_attributes(cls):
-        stored = _load(record.attributes or {}, _ANY)
-        instances.set_attributes(value, instances.derive_attributes(cls, values) | stored)
+        instances.set_attributes(value, _load_attributes(cls, values, record))
     return value
+
+
+def _load_attributes(cls: type, values: dict[str, Any], record: _Record) -> dict[str, Any]:
+    attributes = instances.derive_attributes(cls, values)
+    for name, checksum in record.derived.items():
+        if name in attributes and _compute_checksum(attributes[name]) != checksum:
+            raise RowTypeError(
+                f"{cls.__name__}.{name} now gets another value; compute it from the fields alone, as it was computed"
+            )
+    for name, node in (record.attributes or {}).items():
+        attributes[name] = _load(node, value_types.get_attribute_types(cls, name))
+    return attributes
 
 
 def _load_field(cls: type, record: _Record, name: str, outer: Types) -> Any:

@@ -129,3 +129,10 @@ class FieldTypes(NamedTuple):
 def index_fields(cls: Any) -> dict[str, FieldTypes]:
     """Returns the fields of a record by name."""
     return {info.name: FieldTypes(info, Types([info.type])) for info in instances.list_fields(cls)}
+
+
+@functools.lru_cache(1024)
+def get_attribute_types(cls: Any, name: str) -> Types:
+    """Returns the types of an attribute that is not in `index_fields`. Only an excluded field has known ones."""
+    field = instances.index_excluded_fields(cls).get(name)
+    return Types([Any if field is None else field.annotation], is_lenient=True)

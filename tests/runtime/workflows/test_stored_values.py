@@ -9,6 +9,7 @@ import decimal
 import enum
 import ipaddress
 import itertools
+import pathlib
 import uuid
 import zoneinfo
 from collections.abc import Mapping, Sequence
@@ -161,7 +162,7 @@ class Cheaper(Point):
     ("hint", "value", "problem"),
     [
         (Any, [Card(number="4111")], "encrypted field Card.number"),
-        (Model, create_model().model_copy(update={"password": pydantic.SecretStr("a")}), "password is excluded"),
+        (Model, create_model().model_copy(update={"password": pydantic.SecretStr("a")}), "SecretStr in Model.password"),
         (Point, Cheaper(decimal.Decimal(1)), "found a Cheaper, and the annotation has Point"),
         (list[str], "text", "found a value of the type str"),
         (dict[str, list[str]], {"a": "text"}, "found a value of the type str"),
@@ -200,6 +201,7 @@ def declare_saga(payment_type: Any, create: Any = None) -> Any:
     async def saga(order: Order, run: Run) -> None:
         payment = create() if create else await run.step(quote)
         await run.step(charge, payment)
+        await asyncio.sleep(1)
         await run.step(charge, payment)
 
     return saga
@@ -235,20 +237,20 @@ class Paid(Event, key="order_id"):
     reference: int = msgspec.field(default_factory=itertools.count(10**9).__next__)
 
 
-@pytest.mark.parametrize("is_passed_on", [False, True])
-def test_an_emitted_event_may_have_a_new_id_unless_a_step_gets_it(*, is_passed_on: bool) -> None:
-    async def refund(text: str) -> None: ...
+@pytest.mark.parametrize("convert", [None, "payment {}".format, int])
+def test_an_emitted_event_may_have_a_new_id_unless_a_step_gets_it(convert: Any) -> None:
+    async def refund(reference: str | int) -> None: ...
 
     @workflow(steps=[refund], emits=[Paid])
     async def pay(order: Order, run: Run) -> None:
         run.emit(paid := Paid(order_id=run.id))
         await asyncio.sleep(1)
-        await run.step(refund, f"payment {paid.reference * is_passed_on}")
+        await run.step(refund, convert(paid.reference) if convert else "payment")
 
     driver = Driver(pay)
     driver.start()
     driver.execution = driver.replay(pay)
-    if is_passed_on:
+    if convert:
         with pytest.raises(ChangedCodeError, match=r"another value of Paid\.reference"):
             driver.fire_timer()
     else:
@@ -284,3 +286,49 @@ async def test_a_run_gets_the_event_that_a_function_would_get(
         monkeypatch.setitem(globals(), "REJECTS", [True])
         await harness.advance(datetime.timedelta(days=2))
         assert await harness.client.get_run(book, run_id).result() == f"{run_id} 2999-01-01 10:00:00+02:00"
+
+
+TODAY = ["2026-01-01"]
+
+
+class Invoice(pydantic.BaseModel):
+    number: int
+    note: Color | None = pydantic.Field(None, exclude=True)
+    _day: str = pydantic.PrivateAttr(default_factory=lambda: TODAY[0])
+
+
+@dataclasses.dataclass
+class Report:
+    name: str
+
+    def __post_init__(self) -> None:
+        self.path = pathlib.PurePath(TODAY[0], self.name)
+
+
+def test_attributes_and_excluded_fields_keep_their_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    invoice = Invoice(number=1, note=Color.RED)
+    data = store(invoice, Invoice)
+    monkeypatch.setitem(globals(), "TODAY", ["2026-01-02"])
+    assert load(data, Invoice) == invoice
+
+
+def test_an_attribute_that_cannot_be_stored_must_be_computed_alike(monkeypatch: pytest.MonkeyPatch) -> None:
+    data = store(Report("a"), Report)
+    assert str(load(data, Report).path) == "2026-01-01/a"
+    monkeypatch.setitem(globals(), "TODAY", ["2026-01-02"])
+    with pytest.raises(RowTypeError, match=r"Report\.path now gets another value"):
+        load(data, Report)
+
+
+def test_a_default_that_a_waiting_step_got_cannot_change() -> None:
+    old = define_payment()
+    driver = Driver(declare_saga(old))
+    driver.replays = False
+    driver.start()
+    driver.complete("quote", old(5))
+    driver.execution = driver.replay(declare_saga(define_payment(("currency", str, "EUR"))))
+    driver.complete("charge", None)
+    with pytest.raises(
+        ChangedCodeError, match=r"entry 2 \(result charge\) has got another value in the field currency"
+    ):
+        driver.replay(declare_saga(define_payment(("currency", str, "USD"))))
