@@ -127,7 +127,7 @@ bench-event-time: $(STAMP) ## Check order, windows and joins with real processes
 bench-workflows: $(STAMP) ## Measure workflows against DBOS and Restate, through kill -9, and asleep (12 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.workflows
 
-bench-serverless: $(STAMP) ## Measure cold starts, sleeping functions, and releases under load (8 minutes; docs/benchmarks.md)
+bench-serverless: $(STAMP) ## Measure cold starts, sleeping functions, releases under load, and canaries of slow handlers (15 minutes; docs/benchmarks.md)
 	$(BIN)/python -m bench.serverless
 
 bench-kms: $(STAMP) ## Measure key management against moto's server, over signed HTTP (3 minutes; docs/benchmarks.md)

@@ -20,12 +20,13 @@ from bench.broker import Broker, create_directory
 from bench.runtime import scale
 from bench.runtime.outcome import Outcome
 from bench.runtime.scale import Scale
-from bench.serverless import packages, releases, sleeping
+from bench.serverless import canaries, packages, releases, sleeping
 
 ROUNDS = 7
 PARTS: tuple[Callable[[Broker, Scale], Awaitable[Outcome]], ...] = (
     sleeping.measure,
     releases.measure,
+    canaries.measure,
     packages.measure,
 )
 """Each measures those of its results that the scale wants, and starts the broker if it needs it."""
@@ -51,7 +52,7 @@ def main() -> int:
     outcome.details |= {"python": platform.python_version(), "rounds": size.rounds, "share": size.share}
     outcome.details["cores"] = os.cpu_count()
     print(json.dumps(outcome.report()))
-    return int(any(outcome.values.get(name) for name in releases.VIOLATIONS))
+    return int(any(outcome.values.get(name) for name in (*releases.VIOLATIONS, *canaries.VIOLATIONS)))
 
 
 if __name__ == "__main__":

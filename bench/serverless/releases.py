@@ -176,7 +176,8 @@ def _read_parent_pid(pid: int) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _start_system(directory: Path, bus_url: str) -> AsyncIterator[tuple[System, Process]]:
+async def start_system(directory: Path, bus_url: str) -> AsyncIterator[tuple[System, Process]]:
+    """Runs a new system during the block, and yields it with a process that is connected to its bus."""
     system = System(directory / "data", 0, bus_url)
     system.data_dir.mkdir()
     registry = TypeRegistry([Entry, Posted, ServerlessCatalogChanged, ServerlessStatusChanged])
@@ -196,7 +197,7 @@ async def run_releases(directory: Path, bus_url: str, steps: list[Step], seed: i
     """Runs `steps` in a new system in `directory`. Raises SideError if a broken version is released."""
     project, stopping = directory / "ledger", asyncio.Event()
     project.mkdir()
-    async with _start_system(directory, bus_url) as (system, process):
+    async with start_system(directory, bus_url) as (system, process):
         run = _Run(system, process, project, random.Random(seed))
         if (first := await run.release(Step("", 0, "", 0.0))).has_failed:
             raise SideError(f"the first release has failed: {first.reason}")

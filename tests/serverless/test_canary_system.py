@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from bench.serverless import ledger_checker, releases
+from bench.serverless import canaries, ledger_checker, releases
 from bench.serverless.ledger import Entry, Posted
 from tests.serverless.hosts import Host
 from tests.support import naming, waiting
@@ -103,9 +103,12 @@ async def test_a_worse_canary_fails(
 
 @pytest.mark.slow
 @embedded_only
-async def test_a_canary_without_events_passes_and_the_comparison_shows_it(host: Host, names: naming.Names) -> None:
-    verdict = await run_canary(host, names, "os._exit(3)", first_used=1, canary_s=2)
-    assert (verdict.reason, verdict.comparisons[0].canary.records) == ("", 0)
+async def test_a_canary_without_events_is_untested(
+    host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "EVIDENCE_S", 0)
+    verdict = await run_canary(host, names, "os._exit(3)", first_used=1, canary_s=1)
+    assert (verdict.is_untested, "waited in vain for 5 successful events" in verdict.reason) == (True, True)
 
 
 @pytest.mark.slow
@@ -160,28 +163,31 @@ async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary
     stable, candidate = [await host.publish_version(source, declarations) for _ in range(2)]
     await host.release(stable, Canary(number=candidate.number, weight=0.5))
     monkeypatch.setattr(trial, "LOST_S_MAX", 20)
-    period = trial.Trial(2, CanaryTime())
+    period = trial.Trial(2, CanaryTime(), allow_untested=True)
     verdict = await watch(host.process, "shop", started_at_ms=0, trial=period, on_progress=lambda _: asyncio.sleep(0))
     assert verdict.reason == ""
 
 
 @pytest.mark.slow
-@pytest.mark.long
-async def test_a_rollback_does_not_wait_for_a_hanging_canary(host: Host, names: naming.Names) -> None:
+@pytest.mark.integrity
+async def test_a_rollback_lets_a_call_end_that_outlasts_the_stop_timeout(host: Host, names: naming.Names) -> None:
     bus, function = host.process.require_bus(), names("count")
     topic = await create_topic(bus, names("orders"), 2)
+    await host.stop()
+    host.variables["SIXFOLD_STOP_TIMEOUT"] = "0.1"
+    await host.start()
     declarations = [Declaration(name=function, topics=(topic,))]
-    hanging = "print('it hangs')\n    try: await asyncio.sleep(1000)\n    finally: print('it has timed out')"
+    slow = "print('it starts')\n    await asyncio.sleep(3)\n    print('it ends')"
     stable, candidate = [
         await host.publish_version(SOURCE.format(topic=topic, function=function, statement=body), declarations)
-        for body in ("pass", hanging)
+        for body in ("print('it is repeated')", slow)
     ]
     await host.release(stable, Canary(number=candidate.number, weight=0.5))
     await bus.publish([NewRecord(topic, b"{}", partition=0)])
-    await waiting.eventually(lambda: "it hangs" in host.read_logs(), "the canary has the event")
+    await waiting.eventually(lambda: "it starts" in host.read_logs(), "the canary has the event")
     await host.release(stable)
-    await waiting.eventually(lambda: has_handled(bus, function, 1), "the old version has handled it")
-    assert "it has timed out" not in host.read_logs()
+    await waiting.eventually(lambda: has_handled(bus, function, 1), "it is handled")
+    assert re.findall("it (starts|ends|is repeated)", host.read_logs()) == ["starts", "ends"]
 
 
 @pytest.mark.slow
@@ -215,3 +221,16 @@ def test_the_benchmark_notices_each_violation(
         for number, total in handled
     ]
     assert +ledger_checker.count_violations(entries, results, redriven) == violations
+
+
+@pytest.mark.parametrize(
+    ("phases", "violations"),
+    [
+        ("start end", {}),
+        ("start end start end", {"calls_cancelled": 1}),
+        ("start start end end", {"calls_cancelled": 1, "ran_twice_at_once": 1}),
+    ],
+)
+def test_the_benchmark_notices_a_repeated_call(phases: str, violations: dict[str, int]) -> None:
+    lines = [canaries.CallLine(0, phase, at_s) for at_s, phase in enumerate(phases.split())]
+    assert +canaries.count_call_violations(lines) == violations

@@ -127,9 +127,10 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
             http.post("/cy/releases", json=body),
             http.post("/bob/rollback"),
             http.post("/bob/promotion"),
+            http.post("/bob/configuration", json={"memory_mb": 200}),
             http.post("/ann/releases", json={**body, "role": "admin"}),
         ]
-        assert [response.status_code for response in denied] == [403] * 8
+        assert [response.status_code for response in denied] == [403] * 9
         invalid: list[Any] = [
             {"archive": "AAAA"},
             {"memory_mb": 1},
@@ -186,6 +187,50 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
     project.add("ada")
     assert project.read_results(1)[0]["label"] == "one-main"
 
+    project.write("by hand")
+    project.release("--name", "web")
+    assert web.follow(web.push(systems.format_app("web", "three"), "", "web-pipeline"))[0] == "Succeeded"
+
+
+@pytest.mark.integrity
+def test_a_secret_changes_without_code_and_a_rollback_keeps_it(sixfold: Sixfold, tmp_path: Path) -> None:
+    risk = Project(sixfold, tmp_path / "risk")
+    risk.write("one")
+    risk.release("--env", "SUFFIX=-revoked")
+    risk.file.unlink()
+    changed = risk.call("configure", "risk", "--secret", "SUFFIX=-second", "--env", "MODE=a", "--memory", "300")
+    assert (changed["number"], changed["changed_settings"][-1]) == (2, "the secret SUFFIX")
+    assert risk.call("configure", "risk-count", "--secret", "SUFFIX=-third")["number"] == 2
+    risk.add("ada")
+    risk.read_results(1)
+    assert "is a secret" in sixfold.run_failing("configure", "risk", "--env", "SUFFIX=-plain", code=2)
+    shown = " ".join(sixfold.run_ok("rollback", "risk", "--force").split())
+    assert "version 1 of risk is live again; it changes the memory from 300 to 512 MB, the variable MODE" in shown
+    risk.add("ada")
+    assert [result["label"] for result in risk.read_results(2)] == ["one-third"] * 2
+    for topic in ("serverless.catalog", "serverless.releases", "iam.calls"):
+        assert "-third" not in sixfold.run_ok("tail", topic, "--json")
+
+
+@pytest.mark.integrity
+def test_latest_is_the_moment_of_the_command(sixfold: Sixfold, tmp_path: Path) -> None:
+    mail = Project(sixfold, tmp_path / "mail")
+    mail.write("one")
+    mail.release()
+    mail.add("before")
+    mail.read_results(1)
+    mailer = (
+        '@function(name="mailer", on=Counted, start="latest")\nasync def send(counted: Counted, ctx: Context) -> None:'
+    )
+    mail.file.write_text(f'{mail.file.read_text()}\n{mailer}\n    print("mail for", counted.key)\n')
+    mail.release("--canary", "1h", "--no-wait")
+    mail.add("during")
+    mail.read_results(2)
+    wait_for_canary(mail)
+    mail.call("promote", "mail")
+    eventually_sync(lambda: "mail for during" in sixfold.run_ok("logs", "mailer"), "it gets the event")
+    assert "mail for before" not in sixfold.run_ok("logs", "mailer")
+
 
 @pytest.mark.long
 def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_a_stop(
@@ -241,7 +286,7 @@ def test_a_canary_passes_is_promoted_or_is_rolled_back_without_a_lost_event(sixf
     wait_for_canary(bank)
     assert bank.call("promote", "bank")["state"] == "released"
     bank.write("five")
-    assert "is live, but its canary had no events" in sixfold.run_ok("release", str(bank.file), "--canary", "2s")
+    assert "had too few events" in sixfold.run_ok("release", str(bank.file), "--canary", "2s", "--allow-untested")
     assert [bank.call("rollback", "bank")["number"] for _ in range(2)] == [4, 1]
     assert bank.call("rollback", "bank", "--to", "5")["number"] == 5
     assert bank.release("--check", "--memory", "200")["state"] == "checked"

@@ -142,6 +142,8 @@ def test_two_files_of_one_project_get_different_valid_names() -> None:
         ((), "no system runs"),
         (("--canary", "10"), "such as 30s or 10m"),
         (("--canary-partitions", "2"), "no duration"),
+        (("--allow-untested",), "there is no canary"),
+        (("--env", "A=1", "--secret", "A=2"), "both a variable and a secret"),
         (("--memory", "1"), "128 to 10240"),
         (("--env", "NOT_IN_THE_SHELL"), "no such variable"),
         (("--env", "A=1", "--unset-env", "A"), "both set and removed"),
@@ -164,10 +166,10 @@ def test_an_invalid_release_in_a_pipeline_is_rejected_with_its_line(keys: str) -
 
 def test_a_busy_function_does_not_hide_that_the_canary_of_another_had_no_events() -> None:
     comparisons = tuple(
-        Comparison(function=name, stable=Observation(records=50), canary=Observation(records=records))
+        Comparison(function=name, stable=Observation(records=50), canary=Observation(successes=records))
         for name, records in (("count", 9), ("mail", 0))
     )
     release = Release(
         id="r", application="shop", state=ReleaseState.RELEASED, started_at_ms=0, number=2, comparisons=comparisons
     )
-    assert summary.summarize(release) == "version 2 of shop is live, but its canary had no events to test mail"
+    assert summary.summarize(release) == "version 2 of shop is live, but its canary had too few events to test mail"

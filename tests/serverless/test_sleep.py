@@ -154,7 +154,16 @@ class TaskWorker:
     """What `WorkerGroup` needs of a `Worker`, with a task in place of the process."""
 
     def __init__(
-        self, system: System, _: Any, __: Any, ___: Any, spec: WorkerSpec, slot: int, on_change: Any, on_load: Any
+        self,
+        system: System,
+        _: Any,
+        __: Any,
+        ___: Any,
+        spec: WorkerSpec,
+        slot: int,
+        ____: float,
+        on_change: Any,
+        on_load: Any,
     ) -> None:
         self.spec, self.slot = spec, slot
         self.load: Load | None = None
@@ -197,8 +206,6 @@ class TaskWorker:
     def retire(self) -> None:
         self.is_retired = True
         self._stopping.set()
-
-    abandon = retire
 
     async def close(self) -> None:
         await self.task

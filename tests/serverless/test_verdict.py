@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import bisect
 import dataclasses
+import itertools
+import math
 import os
 import random
 import statistics
@@ -17,7 +19,9 @@ from typing import Any
 import pytest
 
 from sixfold.telemetry.metrics import BOUNDS_S, CANARY_INTERVAL_S
-from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample
+from sixfold_functions.serverless.canary.trial import Trial
+from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
+from sixfold_functions.serverless.model import CanaryTime
 
 RUNS = 10 * int(os.environ.get("SIXFOLD_TEST_EXAMPLES_FACTOR", "1"))
 CANARY_S = 30.0
@@ -38,6 +42,7 @@ class Behavior:
     duration_s: float = 0.005
     spread: float = 0.7
     """The standard deviation of the logarithm of the duration."""
+    backoff_s: float = 0.1
 
 
 @dataclasses.dataclass(frozen=True)
@@ -92,7 +97,9 @@ class SimulatedPartition:
         if has_failed or self._rng.random() < behavior.flaky_rate or self._outage[0] < self.free_s < self._outage[1]:
             self.counts.update(failures=1, first_failures=self.attempt == 1)
             if self.attempt < ATTEMPTS_MAX and self._fate >= behavior.rejected_rate:
-                self.free_s += min(30.0, 0.1 * 2**self.attempt) * self._rng.uniform(0.8, 1.2)
+                self.free_s += min(300 * behavior.backoff_s, behavior.backoff_s * 2**self.attempt) * self._rng.uniform(
+                    0.8, 1.2
+                )
                 self.attempt += 1
                 return
             self.counts["dead_letters"] += 1
@@ -117,16 +124,16 @@ def take_sample(partitions: Sequence[SimulatedPartition], now_s: float) -> Sampl
 
 
 def simulate(scenario: Scenario, seed: int) -> float | None:
-    """Returns the time of the rollback; None if the canary has passed."""
-    rng, judge = random.Random(seed), Judge()
+    """Returns the time of the rollback; infinity if the canary is untested, and None if it has passed."""
+    rng, judge, trial = random.Random(seed), Judge(), Trial(CANARY_S, CanaryTime(), timeout_s=60)
     past = [SimulatedPartition(rate, scenario.stable, (0, 0), rng) for rate in scenario.rates]
     for partition in past:
-        partition.advance(PAST_S)
+        partition.advance(max(PAST_S, 20 * scenario.stable.duration_s))
     canary = SimulatedPartition(scenario.rates[0], scenario.canary or scenario.stable, scenario.outage, rng)
     canary.waiting.extend([-60.0] * scenario.backlog)
     others = [SimulatedPartition(rate, scenario.stable, scenario.outage, rng) for rate in scenario.rates[1:]]
     stops = not (scenario.stable.poison_rate or scenario.stable.rejected_rate)
-    for step in range(1, round(CANARY_S / CANARY_INTERVAL_S) + 1):
+    for step in itertools.count():
         now_s = step * CANARY_INTERVAL_S
         if scenario.pause[0] < now_s <= scenario.pause[1]:
             canary.free_s = scenario.pause[1]
@@ -138,9 +145,14 @@ def simulate(scenario: Scenario, seed: int) -> float | None:
             halted="a dead letter" if stops and canary.counts["dead_letters"] else "",
         )
         evidence = Evidence(sample, take_sample(others, now_s), take_sample([*past, *others], now_s), stops)
-        if judge.judge(evidence, now_s, is_final=now_s == CANARY_S):
+        trial.update("", now_s)
+        trial.note_evidence(find_missing_evidence(evidence), successes=sample.successes, is_busy=bool(sample.running))
+        is_final = trial.is_over(has_caught_up=True)
+        if judge.judge(evidence, now_s, is_due=not trial.left_s, is_final=is_final):
             return now_s
-    return None
+        if is_final:
+            break
+    return math.inf if trial.time.missing else None
 
 
 HOT, COLD, ALONE = (60.0, *(2.0,) * 5), (0.5, *(10.0,) * 5), (20.0,)
@@ -158,19 +170,29 @@ EQUAL = {
     "one kill": Scenario(pause=(10, 14), crashes_s=[10]),
     "outage, cold partition": Scenario(rates=COLD, outage=(10, 20)),
     "outage, hot partition": Scenario(rates=HOT, outage=(10, 20)),
-    "no events": Scenario(rates=(1e-9, *(5.0,) * 5)),
+    "few events": Scenario(rates=(0.2,) * 6),
+    "slow calls": Scenario(Behavior(duration_s=35, spread=0.1), rates=(0.05,) * 6),
 }
 WORSE = {
     "raises": (Scenario(canary=Behavior(poison_rate=1)), 5),
     "raises, one partition": (Scenario(canary=Behavior(poison_rate=1), rates=ALONE), 5),
     "raises for some events": (Scenario(canary=Behavior(poison_rate=0.3)), 10),
     "raises, flaky before": (Scenario(Behavior(flaky_rate=0.02), Behavior(poison_rate=1)), 7),
-    "raises, poison before": (Scenario(Behavior(poison_rate=0.002), Behavior(poison_rate=1)), CANARY_S),
+    "raises, poison before": (Scenario(Behavior(poison_rate=0.002), Behavior(poison_rate=1)), CANARY_S + 1),
     "rejects": (Scenario(Behavior(rejected_rate=0.02), Behavior(rejected_rate=1)), 5),
     "rejects more": (Scenario(Behavior(rejected_rate=0.02), Behavior(rejected_rate=0.3)), 20),
     "flakier": (Scenario(Behavior(flaky_rate=0.01), Behavior(flaky_rate=0.3)), 15),
     "slow": (Scenario(canary=Behavior(duration_s=0.4)), 8),
     "slow, one partition": (Scenario(canary=Behavior(duration_s=0.1), rates=ALONE), 5),
+    "slow, light traffic": (
+        Scenario(Behavior(duration_s=0.3, spread=0.1), Behavior(duration_s=3, spread=0.1), (0.2,) * 6),
+        CANARY_S,
+    ),
+    "slow calls": (
+        Scenario(Behavior(duration_s=5.5, spread=0.1), Behavior(duration_s=55, spread=0.1), (0.1,) * 6),
+        330,
+    ),
+    "raises, long backoff": (Scenario(canary=Behavior(poison_rate=1, backoff_s=60)), CANARY_S + 1),
     "hangs": (Scenario(canary=Behavior(duration_s=1e6)), 8),
     "crashes": (Scenario(pause=(0, 40), crashes_s=[0.1, 0.5, 1.5]), 2),
 }
@@ -190,3 +212,12 @@ def test_a_worse_version_is_rolled_back_fast(name: str) -> None:
     print(f"{name}: {len(times_s)} rollbacks in {RUNS} canaries, after {statistics.median(times_s)} s")  # noqa: T201
     assert len(times_s) >= RUNS - RUNS // 100
     assert statistics.median(times_s) <= typical_max_s
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [Scenario(rates=(1e-9, *(5.0,) * 5)), Scenario(canary=Behavior(poison_rate=0.05, backoff_s=3600))],
+    ids=["no events", "waits for a retry"],
+)
+def test_a_canary_without_evidence_is_untested(scenario: Scenario) -> None:
+    assert [simulate(scenario, seed) for seed in range(3)] == [math.inf] * 3

@@ -306,7 +306,9 @@ class _StageReader:
             "role": ("Role", re.compile(r"[\w+=,.@:/-]*", re.ASCII), "the name or ARN of a role"),
         }
         numbers = {"canary_partitions": ("CanaryPartitions", 1, 10_000), "memory_mb": ("MemorySize", 128, 10_240)}
-        fields = value.fields((*_COMMON, "function", "inputs", "env", *texts, *numbers), ("name", "function"))
+        fields = value.fields(
+            (*_COMMON, "function", "inputs", "env", "allow_untested", *texts, *numbers), ("name", "function")
+        )
         configuration = {"EntryPoint": _parse_path(fields["function"])}
         if not configuration["EntryPoint"].endswith(".py"):
             raise fields["function"].error("expected the Python file with the functions, such as app.py")
@@ -318,6 +320,8 @@ class _StageReader:
         for key, (member, minimum, maximum) in numbers.items():
             if key in fields:
                 configuration[member] = str(fields[key].number(minimum, maximum))
+        if _parse_flag(fields, "allow_untested"):
+            configuration["AllowUntested"] = "true"
         if "env" in fields:
             variables = self._read_settings(fields["env"], ENVIRONMENT_NAME)
             configuration["EnvironmentVariables"] = msgspec.json.encode(variables).decode()

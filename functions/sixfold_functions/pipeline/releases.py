@@ -41,6 +41,7 @@ async def start(process: Process, work: Work) -> serverless.Release:
             source=f"{options.entry_point} in the pipeline {work.pipeline}",
             is_default_name="ApplicationName" not in configuration,
             release_id=work.run,
+            left_out=archive.left_out,
         )
     except AwsError as error:
         if error.code == "ServiceUnavailable":
@@ -61,6 +62,7 @@ def _parse_options(configuration: dict[str, str]) -> serverless.Options:
         variables=variables,
         canary_s=serverless.parse_duration_s(configuration["Canary"]) if "Canary" in configuration else 0,
         canary_partitions=_parse_number(configuration, "CanaryPartitions") or 1,
+        allow_untested=_parse_flag(configuration, "AllowUntested"),
     )
 
 
@@ -69,3 +71,10 @@ def _parse_number(configuration: dict[str, str], key: str) -> int | None:
     if text is not None and not (text.isascii() and text.isdecimal() and len(text) < 10 and int(text)):
         raise UsageError(f"expected a positive number in {key}, found {text[:50]!r}")
     return None if text is None else int(text)
+
+
+def _parse_flag(configuration: dict[str, str], key: str) -> bool:
+    text = configuration.get(key, "false")
+    if text not in ("true", "false"):
+        raise UsageError(f"expected true or false in {key}, found {text[:50]!r}")
+    return text == "true"

@@ -28,6 +28,7 @@ capability = Capability(
     commands=f"{_CLI}:app",
     command_groups={
         "release": (f"{_CLI}:release", "Check your functions, and let the system run them as a new version."),
+        "configure": (f"{_CLI}:configure", "Change secrets or settings of the live code."),
         "rollback": (f"{_CLI}:rollback", "Return an application to the version before."),
         "promote": (f"{_CLI}:promote", "End a canary early, and give all partitions to its version."),
         "versions": (f"{_CLI}:versions", "Show released applications, with their versions and workers."),

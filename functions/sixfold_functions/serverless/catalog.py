@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from sixfold_events.types.serverless import ServerlessCatalogChanged, ServerlessStatusChanged
 from sixfold_functions.catalog import Entries, Kind, Store
-from sixfold_functions.serverless.model import Alias, Application, FunctionStatus, Release, Version
+from sixfold_functions.serverless.model import LIVE, Alias, Application, FunctionStatus, Release, Version
 
 APPLICATIONS = Kind("application", Application)
 """By name."""
@@ -29,8 +31,9 @@ class Catalog(Entries):
     kinds = (APPLICATIONS, VERSIONS, ALIASES, RELEASES)
 
     def get_version(self, application: str, number: int) -> Version | None:
-        """Returns a version of an application; None if it does not exist."""
-        return self[VERSIONS].get(format_key(application, number))
+        """Returns a version of an application, with the current secrets; None if it does not exist."""
+        version, alias = self[VERSIONS].get(format_key(application, number)), self.get_alias(application, LIVE)
+        return replace(version, secrets=alias.secrets) if version and alias and alias.secrets.names else version
 
     def get_alias(self, application: str, name: str) -> Alias | None:
         """Returns an alias of an application; None if it does not exist."""

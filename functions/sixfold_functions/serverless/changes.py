@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from sixfold_functions.catalog import Change
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, RELEASES, VERSIONS, Catalog, format_key
-from sixfold_functions.serverless.model import LIVE, Alias, Application, Canary, Release, Version
+from sixfold_functions.serverless.model import LIVE, Alias, Application, Canary, Release, Secrets, Version
 
 PREVIOUS_VERSIONS_MAX = 10
 """How many versions an alias can go back."""
@@ -67,7 +67,7 @@ def publish_version(application: Application, draft: Version) -> Publication:
     version = replace(draft, number=number)
     changes = [
         APPLICATIONS.put(application.name, replace(application, last_number=number)),
-        VERSIONS.put(format_key(application.name, number), version),
+        VERSIONS.put(format_key(application.name, number), replace(version, secrets=Secrets())),
     ]
     return Publication(version, changes)
 

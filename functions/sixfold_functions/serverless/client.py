@@ -7,8 +7,9 @@ raises AwsError if the call is denied, UnknownNameError, ConflictError, or anoth
 from __future__ import annotations
 
 import contextlib
+import os
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -28,7 +29,6 @@ from sixfold_functions.serverless.build.archive import pack
 from sixfold_functions.serverless.build.objects import store_code
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
 from sixfold_functions.serverless.isolation.role import format_function_arn as format_arn
-from sixfold_functions.serverless.isolation.role import resolve_role
 from sixfold_functions.serverless.model import (
     LATEST,
     LIVE,
@@ -38,9 +38,11 @@ from sixfold_functions.serverless.model import (
     FunctionStatus,
     Release,
     ReleaseState,
+    Secrets,
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
+from sixfold_functions.serverless.release import latest
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import ConflictError, Options, Plan, derive_name, parse_duration_s
 from sixfold_functions.serverless.release.summary import summarize
@@ -65,6 +67,7 @@ __all__ = [
     "promote",
     "read_release",
     "require_system",
+    "start_configuration",
     "start_release",
     "start_rollback",
     "summarize",
@@ -81,6 +84,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
 
     application: Application
     aliases: list[Alias]
+    """Without their encrypted secrets."""
     versions: list[Version]
     """Without their encrypted variables."""
     releases: list[Release]
@@ -107,6 +111,7 @@ async def start_release(
     source: str = "",
     is_default_name: bool = False,
     release_id: str = "",
+    left_out: Sequence[str] = (),
 ) -> Release:
     """Starts the release of a ZIP archive as the application `name`, and returns its first state.
 
@@ -128,39 +133,77 @@ async def start_release(
                 f"To replace it, name it (`--name {name}`, or `application: {name}` in a pipeline); or choose another name"
             )
         application_id = application.id if application else uuid.uuid4().hex
-        configuration = await _configure(call, name, application_id, live, options)
-        release = _create_release(call, name, previous, release_id)
-        candidate = Version(
+        ends_digest = await latest.store_ends(process, application_id)
+        release = replace(_create_release(call, name, previous, release_id), left_out=tuple(left_out))
+        draft = Version(
             id=uuid.uuid4().hex,
             application=name,
             application_id=application_id,
             number=LATEST,
             code=await store_code(process, application_id, archive, options.entry_point),
-            configuration=configuration,
+            configuration=live.configuration if live else Configuration(),
+            secrets=live.secrets if live else Secrets(),
             created_at_ms=release.started_at_ms,
             created_by=release.started_by,
         )
-        plan = Plan(
-            release=release,
-            candidate=candidate,
-            previous=previous,
-            source=source,
-            checks="only" if options.check_only else "first",
-            canary_s=options.canary_s,
-            canary_partitions=options.canary_partitions,
+        # A release by hand does not take the application from its pipeline. Only the source of a command is a path.
+        is_of_pipeline = application is not None and application.source and not os.path.isabs(application.source)
+        source = "" if is_of_pipeline and os.path.isabs(source) else source
+        plan = Plan(release=release, candidate=draft, previous=previous, source=source, ends_digest=ends_digest)
+        return await _start(call, await _apply_options(call, plan, live, options))
+
+
+async def start_configuration(call: iam.ApiCall, name: str, options: Options) -> Release:
+    """Starts a release of the live code of an application with other settings or secrets, and returns its first state.
+
+    `name` may be that of one of its functions. Needs lambda:UpdateFunctionConfiguration. A role needs iam:PassRole.
+    """
+    name = _resolve_name(await STORE.read(call.process), name)
+    await check_release(call, name, options, has_code=False)
+    catalog = await STORE.read(call.process)
+    async with _audit_rejection(call, name):
+        previous = catalog.get_alias(_get_application(catalog, name).name, LIVE)
+        live = catalog.get_version(name, previous.number) if previous else None
+        if live is None:
+            raise errors.UsageError(f"{name} has no live version; release its code with these settings")
+        if options.entry_point or not options.has_settings:
+            raise errors.UsageError("expected a memory limit, a role, a variable or a secret, and no entry point")
+        release = _create_release(call, name, previous)
+        draft = replace(
+            live, id=uuid.uuid4().hex, number=LATEST, created_at_ms=release.started_at_ms, created_by=release.started_by
         )
+        plan = await _apply_options(call, Plan(release=release, candidate=draft, previous=previous), live, options)
+        if plan.canary_s and plan.candidate.secrets != live.secrets and changes.has_same_content(live, plan.candidate):
+            raise errors.UsageError("a secret changes for all versions at once, so it cannot have a canary; omit that")
         return await _start(call, plan)
 
 
-async def check_release(call: iam.ApiCall, name: str, options: Options) -> Application | None:
+async def _apply_options(call: iam.ApiCall, plan: Plan, live: Version | None, options: Options) -> Plan:
+    from sixfold_functions.serverless.release import settings  # slow
+
+    candidate = await settings.apply(call, plan.candidate, options)
+    changed_settings = await settings.list_changes(call.process, live, candidate) if live else ()
+    return replace(
+        plan,
+        release=replace(plan.release, changed_settings=changed_settings),
+        candidate=candidate,
+        checks="only" if options.check_only else "first",
+        canary_s=options.canary_s,
+        canary_partitions=options.canary_partitions,
+        allow_untested=options.allow_untested,
+    )
+
+
+async def check_release(call: iam.ApiCall, name: str, options: Options, *, has_code: bool = True) -> Application | None:
     """Raises the errors of `start_release` that need no archive. Returns the application, unless it is new."""
     plans.check_name(name)
     options.validate()
     catalog = await STORE.read(call.process)
     application = catalog[APPLICATIONS].get(name)
-    await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
+    if has_code:
+        await _authorize(call, catalog, name, "UpdateFunctionCode" if application else "CreateFunction")
     await call.authorize(format_arn(name), action=RELEASE_MODULE, tags=application.tags if application else {})
-    if application and options.has_settings:
+    if not has_code or (application and options.has_settings):
         await _authorize(call, catalog, name, "UpdateFunctionConfiguration")
     async with _audit_rejection(call, name):
         if application is not None:
@@ -168,29 +211,6 @@ async def check_release(call: iam.ApiCall, name: str, options: Options) -> Appli
         await _close_abandoned_release(call.process, name)
         plans.require_no_open_release(await STORE.read(call.process), name)
     return application
-
-
-async def _configure(
-    call: iam.ApiCall, name: str, application_id: str, live: Version | None, options: Options
-) -> Configuration:
-    """Returns the live version's configuration with the changes in `options`."""
-    from sixfold_functions.serverless.isolation.variables import decrypt_variables, encrypt_variables  # slow
-
-    configuration = live.configuration if live else Configuration()
-    if options.memory_mb is not None:
-        configuration = replace(configuration, memory_mb=options.memory_mb)
-    if options.role is not None:
-        role_arn, role_id = await resolve_role(call, options.role, name) if options.role else ("", "")
-        configuration = replace(configuration, role_arn=role_arn, role_id=role_id)
-    if not options.variables and not options.unset_variables:
-        return configuration
-    current = await decrypt_variables(call.process, live) if live else {}
-    variables = {name: value for name, value in current.items() if name not in options.unset_variables}
-    variables.update(options.variables)
-    if variables == current:  # each encryption gives other bytes, which would count as a change
-        return configuration
-    encrypted = await encrypt_variables(call.process, application_id, variables, application=name)
-    return replace(configuration, variable_names=tuple(sorted(variables)), encrypted_variables=encrypted)
 
 
 async def start_rollback(call: iam.ApiCall, name: str, *, number: int | None = None, force: bool = False) -> Release:
@@ -213,8 +233,11 @@ async def start_rollback(call: iam.ApiCall, name: str, *, number: int | None = N
         previous = catalog.get_alias(name, LIVE)
         candidate = _select_rollback_target(catalog, name, previous, number)
         release = replace(_create_release(call, name, previous), is_rollback=True)
-        plan = Plan(release=release, candidate=candidate, previous=previous, checks="skip" if force else "first")
-        return await _start(call, plan)
+        live = catalog.get_version(name, previous.number) if previous else None
+        plan = await _apply_options(
+            call, Plan(release=release, candidate=candidate, previous=previous), live, Options()
+        )
+        return await _start(call, replace(plan, checks="skip" if force else "first"))
 
 
 def _select_rollback_target(catalog: Catalog, name: str, alias: Alias | None, number: int | None) -> Version:
@@ -294,7 +317,10 @@ async def _describe(process: Process, catalog: Catalog, application: Application
     functions = [status for _, status in sorted(statuses.items()) if status.application == application.name]
     return Description(
         application=application,
-        aliases=changes.list_aliases(catalog, application.name),
+        aliases=[
+            replace(alias, secrets=Secrets(alias.secrets.names))
+            for alias in changes.list_aliases(catalog, application.name)
+        ],
         versions=[
             replace(version, configuration=replace(version.configuration, encrypted_variables=b""))
             for version in reversed(versions)
@@ -352,6 +378,7 @@ async def _start(call: iam.ApiCall, plan: Plan) -> Release:
             "codeSha256": plan.candidate.code.digest,
             "role": configuration.role_arn,
             "variableNames": ",".join(configuration.variable_names),
+            "secretNames": ",".join(plan.candidate.secrets.names),
             "checks": plan.checks,
         }
         await call.record(details=details, resource=format_arn(release.application))

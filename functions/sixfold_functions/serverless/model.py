@@ -11,12 +11,15 @@ from typing import Literal
 import msgspec
 
 from sixfold.worker.load import Idle
+from sixfold.worker.start_offsets import StartOffsets
 
 LIVE = "live"
 """The alias that `sixfold release` moves. The functions of its version consume their topics."""
 LATEST = 0
 """The number of Lambda's `$LATEST`, the only version that is replaced. Published versions count from 1."""
 MEMORY_MB = 512
+SUCCESSES_MIN = 5
+"""The events that the canary of each function must handle successfully."""
 
 
 class Application(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +87,20 @@ class Declaration(msgspec.Struct, frozen=True, kw_only=True):
     workers_max: int = 1
     dead_letter_topic: str = ""
     summary: str = ""
+    timeout_s: float = 60.0
+    """The longest time limit of its calls."""
+    latest_topics: tuple[str, ...] = ()
+    """With `start="latest"`: its topics and patterns."""
+    start_offsets: StartOffsets | None = None
+    """With `start="latest"`: their ends at the command that released it with these topics."""
+
+
+class Secrets(msgspec.Struct, frozen=True):
+    """Environment variables that all versions of an application get."""
+
+    names: tuple[str, ...] = ()
+    encrypted: bytes = b""
+    """As `Configuration.encrypted_variables`, always with the service's own key."""
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,6 +117,13 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""
     created_at_ms: int
     created_by: str = ""
+    secrets: Secrets = Secrets()
+    """Not stored, and no part of its content. `Catalog.get_version` adds those of the application."""
+
+    @property
+    def launch_key(self) -> tuple[str, Secrets]:
+        """Processes with the same key can be used in place of each other."""
+        return self.id, self.secrets
 
 
 class Canary(msgspec.Struct, frozen=True, kw_only=True):
@@ -126,6 +150,8 @@ class Alias(msgspec.Struct, frozen=True, kw_only=True):
     """The versions before this one, newest first. `sixfold rollback` returns to the first."""
     canary: Canary | None = None
     description: str = ""
+    secrets: Secrets = Secrets()
+    """In the alias `live`: those of the application. So a change is a new revision, which gets new workers."""
 
 
 class ReleaseState(enum.StrEnum):
@@ -139,6 +165,8 @@ class ReleaseState(enum.StrEnum):
     REJECTED = "rejected"
     """A check failed, and nothing has changed."""
     ROLLED_BACK = "rolled_back"
+    UNTESTED = "untested"
+    """Its canary has not handled enough events in time, so it was rolled back."""
     UNCHANGED = "unchanged"
     """The live version already has this code and configuration."""
     CHECKED = "checked"
@@ -159,6 +187,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     """What one version of a function has done since the canary started."""
 
     records: int = 0
+    successes: int = 0
+    """The records that were neither skipped nor dead letters."""
     attempts: int = 0
     failures: int = 0
     dead_letters: int = 0
@@ -185,6 +215,8 @@ class CanaryTime(msgspec.Struct, frozen=True, kw_only=True):
     """The time in which it could not be tested."""
     obstacle: str = ""
     """Why it cannot be tested now."""
+    missing: str = ""
+    """The evidence for which it waits, after its duration."""
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True):
@@ -206,6 +238,10 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     comparisons: tuple[Comparison, ...] = ()
     reason: str = ""
     """Why it was rejected or rolled back."""
+    changed_settings: tuple[str, ...] = ()
+    """How its settings differ from those before, for example `memory from 512 to 256 MB`. It has no secret."""
+    left_out: tuple[str, ...] = ()
+    """For a pipeline: the first paths of the artifact that are not in the archive."""
     redriven: int = 0
     paused: tuple[str, ...] = ()
     """The functions that were paused when the version took over."""
@@ -215,7 +251,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_failed(self) -> bool:
-        return self.state in (ReleaseState.REJECTED, ReleaseState.ROLLED_BACK)
+        return self.state in (ReleaseState.REJECTED, ReleaseState.ROLLED_BACK, ReleaseState.UNTESTED)
 
 
 class Sleep(msgspec.Struct, frozen=True, kw_only=True):

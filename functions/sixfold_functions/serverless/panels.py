@@ -52,6 +52,7 @@ _STATES = {
     ReleaseState.RELEASED: Status("Released", "good"),
     ReleaseState.REJECTED: Status("Rejected", "bad"),
     ReleaseState.ROLLED_BACK: Status("Rolled back", "warning"),
+    ReleaseState.UNTESTED: Status("Untested", "warning"),
     ReleaseState.UNCHANGED: Status("Unchanged"),
     ReleaseState.CHECKED: Status("Checked", "good"),
 }

@@ -35,7 +35,7 @@ from sixfold.aws_lambda.request import (
 )
 from sixfold.backoff import Backoff
 from sixfold.bus import reader
-from sixfold.bus.base import EARLIEST, Bus, BusError, Record, Start, TopicPartition
+from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
 from sixfold.context import BatchContext, list_failed_indexes
 from sixfold.files.lock import FileLock
 from sixfold.functions import Batch, Retry
@@ -44,7 +44,8 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control
-from sixfold.worker import runner
+from sixfold.worker import runner, start_offsets
+from sixfold.worker.executor import START_TIMEOUT_S
 from sixfold.worker.retry import AbandonedError
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold_events import DecodeError, Event
@@ -62,6 +63,8 @@ ATTEMPTS_WITH_DESTINATION = 10
 """Maximum attempts for a mapping that has an on-failure destination but no limit of its own, as on Lambda."""
 UNLIMITED = 2**31
 RETRY_DELAY_S = 1.0
+HOSTED_CALL_S_MAX = 900 + START_TIMEOUT_S
+"""Lambda's longest time limit, after the start of an execution environment."""
 
 TargetBuilder = Callable[[EventSourceMappingChanged, asyncio.Event], LambdaFunction]
 """Returns the function that a hosted mapping calls. The event is set when the mapping's worker must stop."""
@@ -116,6 +119,8 @@ class EventSourceMappingRunner:
         self._settings = settings
         self._mappings: dict[str, EventSourceMappingChanged] = {}
         self._runs: dict[str, _MappingWorker] = {}
+        self._stopped_runs: list[_MappingWorker] = []
+        """The workers of earlier settings that may still finish their batches."""
         self._log = structlog.get_logger()
 
     async def run(self, stopping: asyncio.Event) -> None:
@@ -128,7 +133,10 @@ class EventSourceMappingRunner:
             for task in (following, stop_requested):
                 task.cancel()
             outcomes = await asyncio.gather(following, stop_requested, return_exceptions=True)
-            await asyncio.gather(*(worker.stop() for worker in self._runs.values()))
+            workers = [*self._runs.values(), *self._stopped_runs]
+            for worker in workers:
+                worker.stop()
+            await asyncio.gather(*(worker.wait_closed() for worker in workers))
         for error in outcomes:
             if isinstance(error, Exception):
                 raise error
@@ -175,13 +183,14 @@ class EventSourceMappingRunner:
                 self._mappings[event.uuid] = replace(event, deleted=event.deleted or not is_own, tags={})
 
     async def _reconcile(self) -> None:
+        self._stopped_runs = [worker for worker in self._stopped_runs if not worker.is_closed]
         for identifier, mapping in list(self._mappings.items()):
             worker = self._runs.get(identifier)
             if worker is not None and worker.mapping == mapping:
                 continue
             if worker is not None:
-                await worker.stop()
-                del self._runs[identifier]
+                worker.stop()
+                self._stopped_runs.append(self._runs.pop(identifier))
             if mapping.deleted:
                 del self._mappings[identifier]
             elif mapping.enabled and (self._build_hosted or mapping.function in self._functions):
@@ -189,7 +198,12 @@ class EventSourceMappingRunner:
                 build = self._build_hosted
                 target = build(mapping, stopping) if build else self._functions[mapping.function]
                 function = build_function(mapping, target)
-                self._runs[identifier] = _MappingWorker(mapping, function, self._process, self._settings, stopping)
+                settings = self._settings.fit_to_calls(HOSTED_CALL_S_MAX if build else function.timeout_s)
+                group = mapping.consumer_group
+                predecessors = [other for other in self._stopped_runs if other.mapping.consumer_group == group]
+                self._runs[identifier] = _MappingWorker(
+                    mapping, function, self._process, settings, stopping, predecessors
+                )
             elif mapping.enabled:
                 self._log.error(
                     "the function of an event source mapping does not exist in this process",
@@ -208,7 +222,9 @@ class _MappingWorker:
         process: Process,
         settings: WorkerSettings,
         stopping: asyncio.Event,
+        predecessors: Sequence[_MappingWorker],
     ) -> None:
+        """It starts when the `predecessors` have ended."""
         self.mapping = mapping
         self._function = function
         self._process = process
@@ -217,7 +233,7 @@ class _MappingWorker:
         function = dataclasses.replace(function, handler=self._call)
         # The handler runs in another process, so no record is at fault if this one dies.
         self._run = runner.FunctionRunner(function, process, settings=settings, has_journal=False)
-        self._task = asyncio.create_task(self._work(), name=f"mapping {mapping.uuid}")
+        self._task = asyncio.create_task(self._work(list(predecessors)), name=f"mapping {mapping.uuid}")
 
     async def _call(self, records: Sequence[Record], ctx: BatchContext) -> None:
         try:
@@ -238,7 +254,9 @@ class _MappingWorker:
             f"Function call failed; see the log of {self.mapping.function}" if has_failed else ""
         )
 
-    async def _work(self) -> None:
+    async def _work(self, predecessors: list[_MappingWorker]) -> None:
+        while predecessors:
+            await predecessors.pop().wait_closed()
         reported = await self._process.resources.get(runner.RunningFunctions)
         reported.add(self._run)
         try:
@@ -274,9 +292,16 @@ class _MappingWorker:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), wait_s)
 
-    async def stop(self) -> None:
-        """Stops this event source mapping, after its running batches have finished and their offsets are committed."""
+    def stop(self) -> None:
+        """Starts no further batch."""
         self._stopping.set()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._task.done()
+
+    async def wait_closed(self) -> None:
+        """After `stop`, waits until the running batches have finished and their offsets are committed."""
         await asyncio.wait([self._task])  # unlike `gather`, this does not cancel the task if the caller is cancelled
 
 
@@ -489,21 +514,9 @@ async def create_event_source_mapping(request: Request) -> Result:
     async with lock_mappings(process):
         await _check_no_conflict(request, mapping)
         if mapping.starting_position == "LATEST":
-            await _commit_end_offsets(process.require_bus(), mapping)
+            await start_offsets.commit_ends(process.require_bus(), mapping.consumer_group, [mapping.topic])
         await commit_mapping(request, mapping)
     return _to_configuration(request, mapping, "Creating")
-
-
-async def _commit_end_offsets(bus: Bus, mapping: EventSourceMappingChanged) -> None:
-    """Fixes the position of a new mapping, so that it gets each later record. Offsets that its group has stay."""
-    group = mapping.consumer_group
-    committed = await bus.committed(group)
-    missing = [
-        partition for partition in await reader.list_partitions(bus, mapping.topic) if partition not in committed
-    ]
-    if missing and not await bus.list_members(group):
-        ranges = await bus.written_offsets(missing)
-        await bus.reset_offsets(group, {partition: offsets.end for partition, offsets in ranges.items()})
 
 
 async def get_event_source_mapping(request: Request) -> Result:

@@ -460,6 +460,7 @@ def _run_child_processes(
             commands,
             data_dir=data_dir,
             bus_url=bus_url,
+            functions=[function for function in functions if not user_code.is_installed(function)],
             workers=processes.workers,
             member_prefix=processes.member_prefix,
             detached=processes.on_ready,

@@ -6,6 +6,7 @@ import msgspec
 
 from sixfold.bus.base import Placement
 from sixfold.worker.load import Load
+from sixfold.worker.start_offsets import StartOffsets
 
 FORKED = b"+"
 """What the fork server sends first about a child, with a descriptor of the process. The exit code follows as text."""
@@ -27,9 +28,16 @@ class WorkerArguments(msgspec.Struct, frozen=True, kw_only=True):
     version_id: str
     placement: Placement
     stops_at_dead_letter: bool
+    timeout_s: float
+    """The longest time limit of a call, in this version and in those whose workers it may have to wait for."""
+    start_offsets: StartOffsets | None
     module_file: str
     data_dir: str
     bus_url: str
+
+
+class Retire(msgspec.Struct, frozen=True):
+    """Asks a worker to finish its calls and to end. Unlike SIGTERM, it leaves each call its whole time limit."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag=True):

@@ -22,7 +22,7 @@ from sixfold.cli import base, user_code
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.release.channel import Channel
-from sixfold.release.protocol import Failed, WorkerArguments
+from sixfold.release.protocol import Failed, Retire, WorkerArguments
 from sixfold.supervisor import entrypoint, forkserver, supervisor_channel
 from sixfold.telemetry import logs
 from sixfold.topology import Topology
@@ -91,20 +91,22 @@ async def _run_function(
 ) -> None:
     process.topology = application.topology
     settings = dataclasses.replace(
-        DEFAULT,
+        DEFAULT.fit_to_calls(arguments.timeout_s),
+        stuck_s=max(DEFAULT.stuck_s, arguments.timeout_s),  # on Kafka, a join waits for the calls of other members
+        start_offsets=arguments.start_offsets,
         placement=arguments.placement,
         version=arguments.version_id,
         stops_at_dead_letter=arguments.stops_at_dead_letter,
     )
     async with _report_failure(channel):
         await _prepare(process, function, application.catalog)
-        is_open = asyncio.Event()
+        is_open, stopping = asyncio.Event(), asyncio.Event()
         topics = application.catalog.topic_settings.values()
         work = asyncio.create_task(
             runner.run_functions(
                 process,
                 [function],
-                stopping=process.stopping,
+                stopping=stopping,
                 topics=topics,
                 settings=settings,
                 ready=is_open.set,
@@ -112,6 +114,7 @@ async def _run_function(
             )
         )
         reports = asyncio.create_task(load_monitor.report_load(process, function.name, channel.send), name="load")
+        retirement = asyncio.create_task(_wait_for_stop(process, channel, is_open, stopping), name="retirement")
         try:
             running = await process.resources.get(runner.RunningFunctions)
             while not work.done() and not (is_open.is_set() and running.check_started()):
@@ -120,9 +123,20 @@ async def _run_function(
                 process.ready()  # the host may now stop the workers that this one replaces
             await work
         finally:
-            process.stopping.set()
-            reports.cancel()
-            await asyncio.gather(work, reports, return_exceptions=True)
+            for task in (reports, retirement):
+                task.cancel()
+            stopping.set()
+            if not work.done():
+                process.stopping.set()
+            await asyncio.gather(work, reports, retirement, return_exceptions=True)
+
+
+async def _wait_for_stop(process: Process, channel: Channel, is_open: asyncio.Event, stopping: asyncio.Event) -> None:
+    """Sets `stopping` when the host retires the worker, or when the process is asked to stop."""
+    is_retired = await process.unless_stopped(channel.receive(Retire)) is not None
+    if not (is_retired and is_open.is_set()):
+        process.stopping.set()
+    stopping.set()
 
 
 async def _prepare(process: Process, function: AnyFunction, catalog: Catalog) -> None:

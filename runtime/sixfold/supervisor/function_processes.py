@@ -22,11 +22,13 @@ import structlog
 
 from sixfold import bus, platform
 from sixfold import clock as clocks
+from sixfold.functions import AnyFunction
 from sixfold.supervisor import control, entrypoint, member_names, spawn
 from sixfold.supervisor.child import Child, ChildState
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
+from sixfold.worker import start_offsets
 
 DETACHED = "run"
 """Name of the lock and the log of functions in the background."""
@@ -114,12 +116,15 @@ async def run_processes(
     *,
     data_dir: Path,
     bus_url: str,
+    functions: Sequence[AnyFunction] = (),
     workers: int | None = None,
     member_prefix: str | None = None,
     detached: Callable[[], None] | None = None,
     serve: Serve | None = None,
 ) -> int:
     """Runs each function's command until SIGTERM or SIGINT. Restarts processes that end unexpectedly.
+
+    The user's `functions` that have `start="latest"` get all events from now on.
 
     `workers` is the number of processes per function. `member_prefix` is the prefix of their names in the consumer
     group. Returns 0 after a signal, and 1 if a process does not start or all have ended permanently.
@@ -155,8 +160,9 @@ async def run_processes(
         children: list[Child] = []
         url = ""
         # The owner of the embedded log must not be a process that a handler can block.
-        if serve or not bus.supports_static_membership(bus_url):
+        if serve or not bus.supports_static_membership(bus_url) or any(map(start_offsets.list_patterns, functions)):
             event_bus = await stack.enter_async_context(bus.open_bus(bus_url, data_dir=data_dir))
+            await start_offsets.save(event_bus, data_dir, functions)
             if serve:
                 url = await stack.enter_async_context(serve(event_bus, lambda: [child.status() for child in children]))
         log = data_dir / logs.DIRECTORY / f"{next(iter(commands_by_member))}.{spawn.FORKSERVER}.log"

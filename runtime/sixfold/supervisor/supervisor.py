@@ -25,6 +25,7 @@ from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
 from sixfold.telemetry import logs
 from sixfold.waits import Wait
+from sixfold.worker import start_offsets
 
 NAME = "supervisor"
 BUS_WAIT_S = 30.0
@@ -209,6 +210,7 @@ class Supervisor:
                     "running there, or omit --bus to use the embedded bus"
                 ) from None
             await connection.create_topics(self._catalog.list_topics_to_create(await connection.topics()))
+            await start_offsets.save(connection, data_dir, self._catalog.user_functions)
             yield connection
 
     async def _wait_for_previous_processes(self) -> None:

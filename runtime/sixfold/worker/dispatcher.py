@@ -254,7 +254,8 @@ class Dispatcher:
         while self._find_slots(partitions) or any(partition.has_gap for partition in partitions):
             self._handler_ended.clear()
             try:
-                await asyncio.wait_for(self._handler_ended.wait(), deadline - loop.time())
+                async with asyncio.timeout_at(deadline):
+                    await self._handler_ended.wait()
             except TimeoutError:
                 return False
         return True

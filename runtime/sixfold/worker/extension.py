@@ -55,6 +55,9 @@ class Extension(Protocol):
     def on_assigned(self, state: PartitionState) -> None:
         """Called when the worker has a partition number, and its tables can be read."""
 
+    async def wait(self, states: Sequence[PartitionState], within_s: float) -> None:
+        """Waits for the running work of partitions that the worker releases, and cancels none."""
+
     async def drain(self, states: Sequence[PartitionState], within_s: float) -> None:
         """Ends the work for partitions that the worker releases. A last commit follows."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import faulthandler
 import os
 import random
@@ -41,7 +42,7 @@ from sixfold.state import journal
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
 from sixfold.topology import Topology
-from sixfold.worker import retry, topic_monitor
+from sixfold.worker import retry, start_offsets, topic_monitor
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events import Event
@@ -363,6 +364,8 @@ async def _run_workers(
 ) -> None:
     settings = settings.divide_among(len(functions))
     function_runners = [FunctionRunner(function, process, settings=settings) for function in functions]
+    for run in function_runners:  # before any of them emits events
+        await run.fix_start()
     running_functions = await process.resources.get(RunningFunctions)
     for run in function_runners:
         running_functions.add(run)
@@ -478,8 +481,6 @@ class FunctionRunner:
         self.has_waited = False
         """Whether the function has waited for its topics, or for the end of a pause."""
         self._rejected_worker: Worker | None = None
-        self._existing: frozenset[str] | None = None
-        """Topics that existed when the function first looked for its topics."""
         self.pause_version: Offsets | None = None
         """The offsets of its pause topic when the current worker was created."""
         self._process = process
@@ -489,6 +490,17 @@ class FunctionRunner:
         self._on_change = on_change
         self._restart_s = restart_s
         self._has_journal = has_journal
+
+    async def fix_start(self) -> None:
+        """With `start="latest"`, makes the function get all later events, unless that is done. Raises BusError."""
+        patterns = start_offsets.list_patterns(self.function)
+        if not patterns or self._settings.start_offsets is not None:
+            return
+        is_supervised = self._process.replace is not None
+        offsets = start_offsets.load(self._process.data_dir, self.function) if is_supervised else None
+        if offsets is None:
+            offsets = await start_offsets.read_ends(self._process.require_bus(), patterns)
+        self._settings = dataclasses.replace(self._settings, start_offsets=offsets)
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Runs the function's workers until `stopping` is set.
@@ -510,6 +522,7 @@ class FunctionRunner:
         while not stopping.is_set():
             started_s, self.worker = clock.monotonic(), None
             try:
+                await self.fix_start()
                 topics = await self._wait_for_sources(stopping)
                 if stopping.is_set():
                     return
@@ -520,7 +533,7 @@ class FunctionRunner:
                     self.function,
                     self._process,
                     topics=topics,
-                    from_beginning=[*self._filter_new_topics(topics), *self.function.earliest_topics],
+                    from_beginning=self.function.earliest_topics,
                     counters=self.counters,
                     settings=self._settings,
                     rng=self._rng,
@@ -605,15 +618,6 @@ class FunctionRunner:
                     log.info("the function was resumed", action="resumed")
                     return True
 
-    def _filter_new_topics(self, topics: Sequence[str]) -> Sequence[str]:
-        """Returns those of `topics` that were created after the function started.
-
-        Returns an empty sequence unless the function is set to start reading at the latest offset.
-        """
-        if self.function.start.at != "latest" or self._existing is None:
-            return ()
-        return [name for name in topics if name not in self._existing]
-
     async def _wait_for_sources(self, stopping: asyncio.Event) -> Sequence[str]:
         """Returns the function's input topics. Waits until there is at least one, and until all of them exist.
 
@@ -623,8 +627,6 @@ class FunctionRunner:
         has_warned = False
         while not stopping.is_set():
             topics = await topic_monitor.list_source_candidates(self._process.require_bus(), self.function)
-            if self._existing is None:
-                self._existing = frozenset(topics)
             sources = self.function.resolve_sources(topics)
             missing = sorted(set(sources).difference(topics))
             if sources and not missing:

@@ -15,12 +15,16 @@ from sixfold.state import row_cache
 
 if TYPE_CHECKING:
     from sixfold.functions import Batch
+    from sixfold.worker.start_offsets import StartOffsets
 
 STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT"
 """Seconds that running handlers may take to finish when a process stops, or when another one takes over their
 partitions; 20 by default, at most 3600."""
 STOP_MAX_S = 3600.0
 """A rebalance stops the whole consumer group for this long."""
+
+HANDOVER_MAX_S = 86400.0
+"""The longest wait for a call in a handover, whatever its time limit is."""
 
 OPEN_VARIABLE = "SIXFOLD_OPEN_TIMEOUT"
 """Seconds that the opener of one resource may take before the start fails; 60 by default, at most 3600."""
@@ -126,7 +130,12 @@ class WorkerSettings:
     open_s: float = 60.0
     """How long the opener of one resource may take."""
     revoke_s: float = 30.0
-    """The bus's `revoke_timeout_s`. Handlers get `REVOKE_SHARE` of it, the commit gets the rest."""
+    """The time for releasing partitions in a rebalance. Handlers get `REVOKE_SHARE` of it, the commit gets the rest."""
+    handover_s: float = 0.0
+    """How long each running call may take when the worker releases its partition while the process is not asked to
+    stop. `drain_s` or `revoke_s` starts afterwards. See `fit_to_calls`."""
+    start_offsets: StartOffsets | None = None
+    """For `start="latest"`: the ends of its topics at the user's command. By default, those at the function's start."""
     bus_backoff_s: float = 0.1
     """Wait before the first retry of a call while the bus is unavailable. Doubles each time."""
     bus_backoff_max_s: float = 5.0
@@ -164,6 +173,15 @@ class WorkerSettings:
             batching_records_max=batch.size if by_partition else 0,
             backlog_bytes_max=max(self.backlog_bytes_max, batch.bytes_max * batch_count),
         )
+
+    def fit_to_calls(self, timeout_s: float) -> WorkerSettings:
+        """Returns a copy with which only the stop of the process cancels a call that takes at most `timeout_s`."""
+        return dataclasses.replace(self, handover_s=min(timeout_s, HANDOVER_MAX_S) + 1)
+
+    @property
+    def release_s(self) -> float:
+        """Maximum time for releasing partitions in a rebalance. A call that fills a gap can start late in a handover."""
+        return 2 * self.handover_s + self.revoke_s
 
     def shrink_buffers(self) -> WorkerSettings:
         """Returns a copy with smaller limits, because a process keeps the memory that a burst of messages has needed.

@@ -20,6 +20,7 @@ from sixfold.worker import progress
 from sixfold.worker.changes import TableCheck
 from sixfold.worker.event_time.sequencer import CHECKPOINT_ROW, Checkpoint
 from sixfold.worker.origins import FLOOR_ROW, find_writers
+from sixfold.worker.start_offsets import StartOffsets
 
 
 class StoredState(NamedTuple):
@@ -34,7 +35,10 @@ class StoredState(NamedTuple):
 class Takeover:
     """Prepares the partitions of one worker. Its methods raise DeclarationError before anything is handled or changed."""
 
-    def __init__(self, function: AnyFunction, process: Process, consumer: Consumer) -> None:
+    def __init__(
+        self, function: AnyFunction, process: Process, consumer: Consumer, start_offsets: StartOffsets | None
+    ) -> None:
+        self._start_offsets = None if start_offsets is None else dict(start_offsets)
         self._function = function
         self._process = process
         self._consumer = consumer
@@ -60,13 +64,24 @@ class Takeover:
         for partition, text in texts.items():
             if count := offset_metadata.decode_time(offset_metadata.PARTITIONS_PREFIX, text):
                 self._first_counts[partition.topic] = count
+        committed = await bus.committed(self._function.name)
         for partition in partitions:
-            is_added = partition.partition >= self._first_counts.get(partition.topic, math.inf)
-            if is_added and partition not in texts and not await self._consumer.metadata(partition):
-                bases[partition] = (await bus.offsets(partition)).start
+            offset = self._find_start_offset(partition)
+            if (
+                offset < bases[partition]
+                and partition not in committed
+                and not await self._consumer.metadata(partition)
+            ):
+                bases[partition] = max(int(offset), (await bus.offsets(partition)).start)
                 with contextlib.suppress(FencedError):  # revoked meanwhile; the listener will be called
                     await self._consumer.seek(partition, bases[partition])
         return bases
+
+    def _find_start_offset(self, partition: TopicPartition) -> float:
+        """Returns where `start="latest"` begins without a committed offset; infinity for the current end."""
+        if partition.partition >= self._first_counts.get(partition.topic, math.inf):
+            return 0
+        return math.inf if self._start_offsets is None else self._start_offsets.get(partition, 0)
 
     def encode_fixed_parts(self, topic: str) -> str:
         """Returns the parts of the metadata that each offset of `topic` gets."""

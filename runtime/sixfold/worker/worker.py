@@ -228,12 +228,12 @@ class Worker:
             ),
             listener=self,
             member=process.member,
-            revoke_timeout_s=settings.revoke_s,
+            revoke_timeout_s=settings.release_s,
             standby=function.standby,
             tables=(*function.tables, *INTERNAL_TABLES),  # also timers that an earlier version of its code has set
             placement=settings.placement,
         )
-        self._takeover = Takeover(function, process, self._consumer)
+        self._takeover = Takeover(function, process, self._consumer, settings.start_offsets)
         self._topic_monitor = TopicMonitor(function, process, self.topics, bus_clock, settings.topics_s)
         self._committer = Committer(
             function.name,
@@ -388,6 +388,7 @@ class Worker:
                     )
                 try:
                     await _wait_for_first(stop_tasks, tasks)
+                    await self._wait_for_calls(self._fetcher.partitions.values())
                 except BaseException:
                     for partition in self._fetcher.partitions.values():
                         partition.abandon_gap()  # the slot that would have closed it may be gone
@@ -673,6 +674,7 @@ class Worker:
         The bus calls this method during a rebalance, before it gives the partitions to another member of the group.
         """
         revoked = [self._fetcher.partitions[tp] for tp in self._extend_revocation(partitions)]
+        await self._wait_for_calls(revoked)
         await self._drain(revoked, self._settings.revoke_s * REVOKE_SHARE)
         await self.on_lost(partitions)
 
@@ -725,6 +727,26 @@ class Worker:
         if partition.state.is_dirty:  # records finished by an earlier owner, or offsets without a record
             self._committer.add(partition, 0, records=0)
 
+    async def _wait_for_calls(self, partitions: Iterable[Partition]) -> None:
+        """Starts no further call for `partitions`, and gives each running one `handover_s`, unless the process stops."""
+        timeout_s = self._settings.handover_s
+        if not timeout_s:
+            return
+        draining = list(partitions)
+        for partition in draining:
+            self._dispatcher.begin_revoke(partition)
+
+        async def wait() -> None:
+            if not await self._dispatcher.drain(draining, timeout_s):
+                for partition in draining:
+                    partition.abandon_gap()
+                await self._dispatcher.drain(draining, timeout_s)
+            if self._extension is not None:
+                await self._flush(draining, self._settings.revoke_s)  # the commit starts the steps that it records
+                await self._extension.wait(_list_states(draining), timeout_s)
+
+        await self._process.unless_stopped(wait())
+
     async def _drain(self, partitions: Iterable[Partition], within_s: float) -> None:
         """Waits up to `within_s` for running handlers of `partitions`, cancels the rest, and commits.
 
@@ -759,7 +781,8 @@ class Worker:
     async def _flush(self, partitions: Sequence[Partition], within_s: float) -> bool:
         """Returns whether the results of `partitions` were committed within `within_s`."""
         try:
-            return await asyncio.wait_for(self._committer.flush(partitions), within_s)
+            async with asyncio.timeout(within_s):  # `wait_for` of Python 3.11 can swallow a cancellation
+                return await self._committer.flush(partitions)
         except TimeoutError:
             return False
 

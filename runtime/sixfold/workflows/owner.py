@@ -120,6 +120,9 @@ class Owner:
     def on_assigned(self, state: PartitionState) -> None:
         self._scheduler.add(state)
 
+    async def wait(self, states: Sequence[PartitionState], within_s: float) -> None:
+        await self._scheduler.wait(states, within_s)
+
     async def drain(self, states: Sequence[PartitionState], within_s: float) -> None:
         await self._scheduler.drain(states, within_s)
 

@@ -139,25 +139,31 @@ class Scheduler:
                 attempt.slot.task.cancel()
             self._free(attempt)
 
+    async def wait(self, states: Sequence[PartitionState], within_s: float) -> None:
+        """Waits up to `within_s` for the running attempts of `states`."""
+        if slots := self._find_running_slots(states):
+            await asyncio.wait(slots, timeout=within_s)
+
+    def _find_running_slots(self, states: Sequence[PartitionState]) -> dict[asyncio.Task[None], WorkerSlot]:
+        slots = [attempt.slot for attempt in self._attempts if attempt.state in states]
+        return {slot.task: slot for slot in slots if slot.task is not None and not slot.task.done()}
+
     async def drain(self, states: Sequence[PartitionState], within_s: float) -> None:
         """Waits for the running attempts of `states`. After `within_s`, cancels them, which costs them no attempt."""
-        slots = {attempt.slot.task: attempt.slot for attempt in self._attempts if attempt.state in states}
-        tasks = [task for task in slots if task is not None and not task.done()]
-        if tasks:
-            await asyncio.wait(tasks, timeout=within_s)
-        tasks = [task for task in tasks if not task.done()]
-        if not tasks:
+        await self.wait(states, within_s)
+        slots = self._find_running_slots(states)
+        if not slots:
             return
         structlog.get_logger().warning(
             "steps cancelled after the drain timeout; the next owner repeats them",
             action="drain.abandoned",
             workflow=self._workflow.name,
-            steps=len(tasks),
+            steps=len(slots),
             within_s=within_s,
         )
-        for task in tasks:
-            slots[task].cancel_call(retry.AbandonedError("the worker releases the partition"))
-        await asyncio.wait(tasks, timeout=DrainTimeouts.from_handler_timeout(within_s).cleanup_s)
+        for slot in slots.values():
+            slot.cancel_call(retry.AbandonedError("the worker releases the partition"))
+        await asyncio.wait(slots, timeout=DrainTimeouts.from_handler_timeout(within_s).cleanup_s)
 
     @property
     def process_id(self) -> int:

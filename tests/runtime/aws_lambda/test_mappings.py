@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import datetime
 import json
 from collections.abc import AsyncIterator
@@ -24,6 +25,7 @@ from sixfold.errors import DeclarationError
 from sixfold.gateway.aws import parser, service
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.worker import dead_letters, runner
+from sixfold.worker.settings import DEFAULT
 
 NOW_MS = 1_415_811_600_000
 BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"}
@@ -241,6 +243,32 @@ async def test_latest_is_the_end_at_the_creation_unless_the_group_has_an_offset(
     async with run_mappings(served):
         await eventually(lambda: {4, 5} <= {call["n"] for call in read_messages()}, "the later records are handled")
     assert sorted(call["n"] for call in read_messages()) == [3, 4, 5]
+
+
+async def test_a_change_waits_for_the_batch_of_its_mapping_and_delays_no_other(served: LambdaGateway) -> None:
+    gate, calls = asyncio.Event(), list[str]()
+
+    async def call(records: Any, ctx: Any) -> None:
+        calls.append(records[0].topic)
+        if records[0].topic == "orders":
+            await gate.wait()
+
+    await served.bus.create_topics([TopicSpec(name=name, partitions=1) for name in ("orders", "returns")])
+    await served.bus.publish([order(1), NewRecord("returns", b"{}")])
+    target, stopping = dataclasses.replace(worked, handler=call, prepare=None), asyncio.Event()
+    impatient = dataclasses.replace(DEFAULT, drain_s=0.001)
+    mappings = EventSourceMappingRunner(served.process, {"worked": target}, settings=impatient)
+    work = asyncio.create_task(mappings.run(stopping))
+    first = await served.call(CREATE, FunctionName="worked", **BODY)
+    await eventually(lambda: calls, "the batch runs")
+    await served.call("update_event_source_mapping", UUID=first["UUID"], BatchSize=50)
+    await served.call(CREATE, FunctionName="worked", **BODY | {"Topics": ["returns"]})
+    await eventually(lambda: "returns" in calls, "the other mapping runs")
+    gate.set()
+    await eventually(lambda: served.bus.committed(first["UUID"]), "the batch is committed")
+    stopping.set()
+    await work
+    assert calls == ["orders", "returns"]
 
 
 async def test_a_mapping_keeps_no_journal_that_would_blame_records_for_a_crash(served: LambdaGateway) -> None:

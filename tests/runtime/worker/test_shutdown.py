@@ -7,6 +7,7 @@ import collections
 import contextlib
 import dataclasses
 import datetime
+import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -28,12 +29,14 @@ from tests.runtime.sample_events import (
 from tests.support.waiting import eventually
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Batch, Breaker, Context, Retry, TemporaryError, errors, function
+from sixfold import Batch, Breaker, Context, Retry, Run, TemporaryError, errors, function, step, workflow
 from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPartition, TopicSpec, UnknownTopicError
+from sixfold.bus.base import Placement
 from sixfold.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold.worker import runner, settings
 from sixfold.worker.worker import STUCK_CHECKS, Worker
+from sixfold.workflows.functions import list_functions
 
 FOUR = [TopicSpec(name="shop.orders", partitions=4)]
 FIRST = TopicPartition("shop.orders", 0)
@@ -128,6 +131,56 @@ async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
             await harness.until_idle()
         assert await harness.dead_letters(moving) == []
     assert handled == dict.fromkeys(range(200), 1)
+
+
+@pytest.mark.parametrize("kind", ["function", "step"])
+@pytest.mark.parametrize(("change", "is_cancelled"), [("rebalance", False), ("retirement", False), ("shutdown", True)])
+def test_only_a_shutdown_cancels_a_call_within_its_time_limit(kind: str, change: str, is_cancelled: bool) -> None:
+    started, endings = asyncio.Event(), list[str]()
+
+    async def work(order: Order) -> None:
+        started.set()
+        try:
+            await asyncio.sleep(200)
+        finally:
+            endings.append("cancelled" if sys.exception() else "finished")
+
+    @function(on=Order, timeout_s=300)
+    async def slow(order: Order, ctx: Context) -> None:
+        await work(order)
+
+    slow_step = step(timeout_s=300)(work)
+
+    @workflow(steps=[slow_step], start="earliest", by={Order: "number"})
+    async def flow(order: Order, run: Run) -> None:
+        await run.step(slow_step, order)
+
+    limits = LIMITS.fit_to_calls(300)
+    *others, tested = [slow] if kind == "function" else list_functions(flow)
+
+    async def change_worker() -> None:
+        async with (
+            Harness(events=[Order, *tested.event_classes], topics=ONE) as harness,
+            contextlib.AsyncExitStack() as stack,
+        ):
+            await runner.create_topics(harness.bus, [*others, tested])
+            await harness.publish(Order(number=0))
+            for router in others:
+                await stack.enter_async_context(run_second_worker(harness, router))
+            process = dataclasses.replace(harness.process, stopping=asyncio.Event())
+            stopping = process.stopping if change == "shutdown" else asyncio.Event()
+            first = runner.FunctionRunner(tested, process, settings=limits, bus_clock=simulation.VirtualClock())
+            running = asyncio.create_task(first.run(stopping))
+            await started.wait()
+            if change == "rebalance":
+                successor = dataclasses.replace(limits, placement=Placement(priority=1))
+                async with run_second_worker(harness, tested, settings=successor):
+                    await asyncio.sleep(250)
+            stopping.set()
+            await running
+
+    simulation.run(change_worker(), seed=0)
+    assert endings == ["cancelled" if is_cancelled else "finished"]
 
 
 async def test_a_sync_handler_that_outlasts_a_rebalance_blocks_no_later_call() -> None:

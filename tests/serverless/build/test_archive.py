@@ -62,6 +62,25 @@ def test_the_files_are_those_that_git_would_add(tmp_path: Path) -> None:
     assert list_names(archive.pack(tmp_path / "shop/app.py")) == set(listed)
 
 
+@pytest.mark.parametrize("index_option", ["--index-version=2", "--index-version=4"])
+@pytest.mark.parametrize("project", [".", "shop"])
+def test_a_tracked_file_is_packed_whatever_is_ignored(tmp_path: Path, index_option: str, project: str) -> None:
+    tracked = ["app.py", "data/blocked.csv", "out/deep/model.bin"]
+    names = [*tracked, "data/big.csv", "out/deep/other.bin", ".env"]
+    directory = write_files(tmp_path / project, dict.fromkeys(names, ""))
+    write_files(tmp_path, {".gitignore": "*.csv\nout/\n"})
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    for arguments in (["add", "--force", *tracked], ["update-index", index_option]):
+        subprocess.run(["git", *arguments], cwd=directory, check=True)
+    packed = archive.pack(directory / "app.py")
+    assert list_names(packed) - {".gitignore"} == set(tracked)
+    assert packed.left_out == (".env", "data/big.csv", "out/deep/other.bin")
+    assert archive.pack(directory / "app.py", root=tmp_path).left_out == (".env",)
+    subprocess.run(["git", "update-index", "--split-index"], cwd=directory, check=True)
+    with pytest.raises(BuildError, match="--no-split-index"):  # see findings/dulwich-split-index.sh
+        archive.pack(directory / "app.py")
+
+
 def test_secrets_environments_and_data_are_never_packed(tmp_path: Path) -> None:
     names = [".env", "a/.env.local", ".git/config", "env/pyvenv.cfg", "__pycache__/a", ".mypy_cache/a", ".sixfold/a"]
     write_files(tmp_path, dict.fromkeys([*names, "old/formats.json", "old/run/a", "state/a", "app.py"], ""))

@@ -50,7 +50,7 @@ _BUILT_IN_TABLE = (
         "ThirdParty/Deploy/SixfoldRelease",
         (1, 1),
         (0, 0),
-        "EntryPoint! ApplicationName Canary CanaryPartitions MemorySize Role EnvironmentVariables",
+        "EntryPoint! ApplicationName Canary CanaryPartitions AllowUntested MemorySize Role EnvironmentVariables",
     ),
     ("AWS/Approval/Manual", (0, 0), (0, 0), "CustomData ExternalEntityLink"),
     ("AWS/Invoke/Lambda", (0, 5), (0, 5), "FunctionName! UserParameters"),

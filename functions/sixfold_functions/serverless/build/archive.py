@@ -11,7 +11,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from dulwich.errors import NoIndexPresent, NotGitRepository
 from dulwich.ignore import IgnoreFilter
+from dulwich.repo import Repo
 
 from sixfold.files import archive
 from sixfold.supervisor import formats
@@ -22,9 +24,9 @@ UNPACKED_BYTES_MAX = 250 << 20
 """Both sizes are the limits of AWS Lambda."""
 FILES_MAX = 50_000
 _PROJECT_FILES = ("requirements.txt", "pyproject.toml", "pylock.toml", "Pipfile", "setup.py", ".git")
-_NEVER_PACKED = re.compile(
-    r"\.(git|hg|sixfold|env|env\..*|envrc|tox|nox|hypothesis|terraform|DS_Store|\w+_cache)|__pycache__|.*\.pyc"
-)
+_LEFT_OUT_MAX = 20
+_NEVER_NEEDED = re.compile(r"\.(git|hg|DS_Store|\w+_cache)|__pycache__")
+_NEVER_PACKED = re.compile(r"\.(sixfold|env|env\..*|envrc|tox|nox|hypothesis|terraform)|.*\.pyc")
 _RELATIVE_IMPORT = re.compile(rb"^\s*from\s+\.", re.MULTILINE)
 
 
@@ -36,14 +38,17 @@ class Archive(NamedTuple):
     """The path of the application's module in the archive, such as `shop/app.py`."""
     directory: Path
     file_count: int
+    left_out: tuple[str, ...]
+    """The first files and directories that are not in it, except for Git's own files and caches."""
 
 
 def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Path] = ()) -> Archive:
     """Packs the project of the Python file `entry_point`. Blocks. Raises BuildError.
 
-    Nothing above the directory `root` is read; pass it if others wrote the files. Left out are the paths in `excluded`,
-    what `.gitignore` names, Git's own files, `.env`, caches, virtual environments and Sixfold's data directories. A link
-    is kept, and must lead to something in the project.
+    Left out are the paths in `excluded`, untracked files that `.gitignore` names, Git's own files, `.env`, caches,
+    virtual environments and Sixfold's data directories. A link is kept, and must lead to something in the project.
+
+    Pass the directory `root` of a commit or an artifact. Nothing above it is read, and all its files count as tracked.
     """
     path = entry_point.parent.resolve() / entry_point.name
     root = root and root.resolve()
@@ -51,8 +56,8 @@ def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Pa
         raise BuildError(f"expected the Python file that declares the functions, such as app.py; found {entry_point}")
     try:
         directory = find_project(path, root)
-        walker = _Walker(directory, {excluded_path.resolve() for excluded_path in excluded})
-        sizes = walker.measure(_read_outer_filters(directory, root))
+        walker = _Walker(directory, {excluded_path.resolve() for excluded_path in excluded}, is_tracked=bool(root))
+        sizes = walker.measure()
         name = path.relative_to(directory).as_posix()
         if name not in sizes:
             raise BuildError(f"{name} is ignored by a .gitignore, or is in a directory that is never packed; move it")
@@ -63,7 +68,10 @@ def pack(entry_point: Path, *, root: Path | None = None, excluded: Collection[Pa
         raise BuildError(f"cannot pack the project of {entry_point}: {error}") from error
     if len(data) > PACKED_BYTES_MAX:
         raise _too_large_error(directory, sizes, f"{PACKED_BYTES_MAX >> 20} MiB after compression")
-    return Archive(data, name, directory, len(sizes))
+    left_out = walker.left_out
+    if len(left_out) > _LEFT_OUT_MAX:
+        left_out[_LEFT_OUT_MAX:] = [f"and {len(left_out) - _LEFT_OUT_MAX} more"]
+    return Archive(data, name, directory, len(sizes), tuple(left_out))
 
 
 def find_project(entry_point: Path, root: Path | None = None) -> Path:
@@ -94,14 +102,31 @@ def _read_filter(directory: Path) -> _Filters:
     return ((directory, IgnoreFilter.from_path(path)),) if path.is_file() and not path.is_symlink() else ()
 
 
-def _read_outer_filters(directory: Path, root: Path | None) -> _Filters:
-    """Returns the `.gitignore` files above `directory` in its repository, unless they ignore all of `directory`."""
-    filters: _Filters = ()
-    for parent in (directory, *directory.parents):
-        filters += _read_filter(parent) if parent != directory else ()
-        if parent == root or (parent / ".git").exists():
-            return () if _is_ignored(directory, filters, is_directory=True) else filters
-    return ()
+def _find_working_copy(directory: Path) -> Path | None:
+    return next((parent for parent in (directory, *directory.parents) if (parent / ".git").exists()), None)
+
+
+def _read_outer_filters(directory: Path, working_copy: Path) -> _Filters:
+    """Returns the `.gitignore` files above `directory` in its working copy, unless they ignore all of `directory`."""
+    parents = [parent for parent in directory.parents if parent.is_relative_to(working_copy)]
+    filters = tuple(entry for parent in parents for entry in _read_filter(parent))
+    return () if _is_ignored(directory, filters, is_directory=True) else filters
+
+
+def _list_tracked(working_copy: Path) -> set[Path]:
+    """Returns the files in Git's index, and the directories that lead to them. Raises BuildError."""
+    try:
+        with Repo(str(working_copy)) as repository:
+            names = list(repository.open_index())
+    except (NotGitRepository, NoIndexPresent):
+        return set()
+    except Exception as error:  # dulwich has no common class for its errors
+        raise BuildError(
+            f"cannot read which files Git tracks in {working_copy} ({type(error).__name__}); if its index is split or "
+            "sparse, run `git update-index --no-split-index` or `git sparse-checkout reapply --no-sparse-index`"
+        ) from error
+    files = [working_copy / os.fsdecode(name) for name in names]
+    return {path for file in files for path in (file, *file.parents)}
 
 
 def _is_ignored(path: Path, filters: _Filters, *, is_directory: bool) -> bool:
@@ -122,12 +147,20 @@ def _is_generated(directory: Path) -> bool:
 class _Walker:
     """Lists the files and links of a project that are packed."""
 
-    def __init__(self, project: Path, excluded: Collection[Path]) -> None:
+    def __init__(self, project: Path, excluded: Collection[Path], *, is_tracked: bool) -> None:
+        """With `is_tracked`, no `.gitignore` applies."""
+        self.left_out: list[str] = []
         self._project = project
         self._excluded = excluded
+        self._is_tracked = is_tracked
+        self._tracked: set[Path] = set()
 
-    def measure(self, filters: _Filters) -> dict[str, int]:
+    def measure(self) -> dict[str, int]:
         """Returns their sizes in bytes, by name, in the order of the archive."""
+        filters: _Filters = ()
+        working_copy = None if self._is_tracked else _find_working_copy(self._project)
+        if working_copy is not None and working_copy != self._project:
+            filters, self._tracked = _read_outer_filters(self._project, working_copy), _list_tracked(working_copy)
         sizes: dict[str, int] = {}
         for path in self._walk(self._project, filters):
             name = path.relative_to(self._project).as_posix()
@@ -140,16 +173,29 @@ class _Walker:
                 )
         return sizes
 
-    def _walk(self, directory: Path, filters: _Filters) -> Iterator[Path]:
-        filters = _read_filter(directory) + filters
+    def _walk(self, directory: Path, filters: _Filters, *, is_ignored: bool = False) -> Iterator[Path]:
+        """In a directory that `is_ignored`, only tracked files are packed."""
+        if not self._is_tracked:
+            if (directory / ".git").exists():  # the project itself, or a submodule
+                self._tracked |= _list_tracked(directory)
+            filters = _read_filter(directory) + filters
         for path in sorted(directory.iterdir()):
-            if _NEVER_PACKED.fullmatch(path.name) or path in self._excluded or (path.is_dir() and _is_generated(path)):
+            if _NEVER_NEEDED.fullmatch(path.name):
                 continue
-            is_directory = path.is_dir() and not path.is_symlink()
-            if _is_ignored(path, filters, is_directory=is_directory):
+            name, is_directory = path.relative_to(self._project).as_posix(), path.is_dir() and not path.is_symlink()
+            is_match = is_ignored or _is_ignored(path, filters, is_directory=is_directory)
+            if self._is_never_packed(path) or (is_match and path not in self._tracked):
+                self.left_out.append(f"{name}/" if is_directory else name)
                 continue
-            archive.split_path(path.relative_to(self._project).as_posix())
-            yield from self._walk(path, filters) if is_directory else (path,)
+            archive.split_path(name)
+            yield from self._walk(path, filters, is_ignored=is_match) if is_directory else (path,)
+
+    def _is_never_packed(self, path: Path) -> bool:
+        return (
+            bool(_NEVER_PACKED.fullmatch(path.name))
+            or path in self._excluded
+            or (path.is_dir() and _is_generated(path))
+        )
 
     def _check(self, path: Path, name: str) -> None:
         if not path.is_symlink():

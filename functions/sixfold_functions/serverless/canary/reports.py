@@ -61,6 +61,7 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
     histograms = itertools.zip_longest(*(report.duration_counts for report in reports), fillvalue=0)
     return Sample(
         records=sum(report.records for report in reports),
+        skipped=sum(report.skipped for report in reports),
         batch_records=sum(report.batch_records for report in reports),
         attempts=sum(report.attempts for report in reports),
         failures=sum(report.failures for report in reports),

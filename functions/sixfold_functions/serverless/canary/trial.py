@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sixfold_functions.serverless.model import CanaryTime
+from msgspec.structs import replace
+
+from sixfold_functions.serverless.model import SUCCESSES_MIN, CanaryTime
 
 STEP_S_MAX = 2.0
 """Of a longer time between two observations, only this much counts, because the system may have stood still."""
@@ -10,6 +12,9 @@ CATCH_UP_S = 30.0
 """How much longer a canary is tested while it has not finished the events that waited at the end of its time."""
 LOST_S_MAX = 300.0
 """A canary fails if it could not be tested for this long in all, and for longer than its own duration."""
+EVIDENCE_S = 60.0
+"""After its duration, a canary waits this long for evidence, or for its duration again if that is longer. Each of its
+first successful events adds this time and the time limit of a call."""
 _BRIEF_S = 2.0
 """Users are not told of an obstacle that ends sooner."""
 
@@ -17,13 +22,20 @@ _BRIEF_S = 2.0
 class Trial:
     """The time of a canary that must be tested for `duration_s`. It continues from `time`."""
 
-    def __init__(self, duration_s: float, time: CanaryTime) -> None:
+    def __init__(
+        self, duration_s: float, time: CanaryTime, *, timeout_s: float = 0.0, allow_untested: bool = False
+    ) -> None:
+        """`timeout_s` is the longest time limit of a call. With `allow_untested`, it needs no successful event."""
         self.time = time
+        self.successes_min = 0 if allow_untested else SUCCESSES_MIN
+        self._timeout_s = timeout_s
         self.failure = ""
         """Why the canary cannot be tested, once it has waited too long."""
         self._duration_s = duration_s
         self._observed_s: float | None = None
         self._obstacle = ""
+        self._evidence_s = 0.0
+        """How long it waits for evidence."""
         self._obstructed_s = 0.0
 
     @property
@@ -39,10 +51,19 @@ class Trial:
             tested_s=self.time.tested_s + (0.0 if obstacle else step_s),
             lost_s=self.time.lost_s + (step_s if obstacle else 0.0),
             obstacle=obstacle if self._obstructed_s >= _BRIEF_S else "",
+            missing=self.time.missing,
         )
-        if obstacle and self.time.lost_s >= max(LOST_S_MAX, self._duration_s):
+        if obstacle and self.time.lost_s >= max(LOST_S_MAX + self._timeout_s, self._duration_s):
             self.failure = f"the canary could not be tested for {self.time.lost_s:.0f} s, because {obstacle}"
 
+    def note_evidence(self, missing: str, *, successes: int, is_busy: bool) -> None:
+        """Takes the evidence that is missing; empty for none. `is_busy`: a running call may give it."""
+        self.time = replace(self.time, missing="" if self.left_s else missing)
+        extension_s = min(successes, SUCCESSES_MIN) * (EVIDENCE_S + self._timeout_s)
+        self._evidence_s = max(EVIDENCE_S, self._duration_s) + extension_s + (self._timeout_s if is_busy else 0.0)
+
     def is_over(self, *, has_caught_up: bool) -> bool:
-        """Whether the canary was tested enough. `has_caught_up`: with the events that waited when `left_s` became 0."""
-        return not self._obstacle and self.time.tested_s >= self._duration_s + (0.0 if has_caught_up else CATCH_UP_S)
+        """Whether the canary must be judged now. `has_caught_up`: with the events that waited when `left_s` became 0."""
+        catch_up_s = 0.0 if has_caught_up else CATCH_UP_S
+        wait_s = self._evidence_s if self.time.missing else catch_up_s
+        return not self._obstacle and self.time.tested_s >= self._duration_s + wait_s

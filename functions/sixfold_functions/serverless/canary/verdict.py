@@ -13,6 +13,7 @@ import math
 from typing import NamedTuple
 
 from sixfold.telemetry.metrics import BOUNDS_S
+from sixfold_functions.serverless.model import SUCCESSES_MIN
 
 RATE_RATIO_MAX = 1.5
 """A canary may fail this many times as often as the old version, because the keys of partitions differ."""
@@ -24,12 +25,18 @@ REFERENCE_CALLS_MIN = 20
 CRASHES_MAX = 2
 """A canary's worker may crash this often, and once less at the end. Something else may have killed it."""
 DELAY_MARGIN_S = 1.0
+LONG_CALL_RATIO_MAX = 4.0
+"""For calls of more than five seconds: how many times as long a canary may take on average."""
 HANGING_S = 5.0
 """A call hangs if it takes this long, and ten times as long as any call of the old version."""
 FAILING_S = 2.0
 FAILING_ATTEMPTS = 4
 """An event that has failed this often and for `FAILING_S` is expected to become a dead letter. The time doubles if
 attempts of the old version fail too."""
+STALLED_S = 30.0
+"""A canary does not pass while its events have waited this long, and it has finished none."""
+ONLY_FAILED_SIGNIFICANCE = 0.02
+"""The p-value for a canary whose time is over, and that has failed for all its events."""
 CONFIRMATION_S = 0.5
 """Evidence must last this long, so that both versions have reported a fault that they share."""
 
@@ -40,6 +47,7 @@ class Sample:
 
     partitions: int = 0
     records: int = 0
+    skipped: int = 0
     batch_records: int = 0
     attempts: int = 0
     failures: int = 0
@@ -61,6 +69,11 @@ class Sample:
     """The age of the oldest event that waits."""
     stalled_s: float = 0.0
     """How long events have waited while none was finished."""
+
+    @property
+    def successes(self) -> int:
+        """The events that it has handled successfully."""
+        return max(0, self.records - self.skipped - self.dead_letters)
 
 
 class Evidence(NamedTuple):
@@ -85,8 +98,11 @@ class Judge:
     def __init__(self) -> None:
         self._suspected_s: float | None = None
 
-    def judge(self, evidence: Evidence, now_s: float, *, is_final: bool = False) -> str:
-        """Returns why the canary must be rolled back; empty if it may continue, or has passed if `is_final`."""
+    def judge(self, evidence: Evidence, now_s: float, *, is_due: bool = False, is_final: bool = False) -> str:
+        """Returns why the canary must be rolled back; empty if nothing speaks against it.
+
+        `is_due`: its duration is over, but it may wait for evidence. `is_final`: this is the last call.
+        """
         canary = evidence.canary
         if canary.halted:
             return f"it has stopped: {canary.halted}"
@@ -97,14 +113,32 @@ class Judge:
             _compare_failures(evidence, significance)
             or _compare_durations(evidence, significance)
             or _compare_progress(evidence)
+            or (_check_success(evidence, ONLY_FAILED_SIGNIFICANCE) if is_due else "")
         )
         if is_final:
-            return reason or _check_success(evidence)
+            return reason or _check_success(evidence, 0.5)
         if not reason:
             self._suspected_s = None
         elif self._suspected_s is None:
             self._suspected_s = now_s
         return reason if self._suspected_s is not None and now_s - self._suspected_s >= CONFIRMATION_S else ""
+
+
+def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN) -> str:
+    """Returns what the canary must still show before it can pass; empty if nothing. It is the same for a long time."""
+    canary = evidence.canary
+    if canary.successes < successes_min:
+        return f"{successes_min} successful events"
+    if canary.retrying and not _has_lasting_failures(evidence):
+        return "the retry of a failed event"
+    if canary.stalled_s >= STALLED_S and canary.stalled_s > 2 * evidence.stable.stalled_s:
+        return "the end of a call"
+    return ""
+
+
+def _has_lasting_failures(evidence: Evidence) -> bool:
+    """Whether retries of the old version fail too."""
+    return bool(evidence.stable.retrying) or evidence.recent.failures > 2 * evidence.recent.first_failures
 
 
 def compute_p_value(count: float, other_count: float, share: float) -> float:
@@ -161,21 +195,23 @@ def _compare_failures(evidence: Evidence, significance: float) -> str:
 def _compare_durations(evidence: Evidence, significance: float) -> str:
     """Finds a canary that has more delay because its calls take longer."""
     canary, reference = evidence.canary, evidence.reference
-    is_delayed = canary.delay_s > evidence.stable.delay_s + DELAY_MARGIN_S
-    if not is_delayed or not reference.attempts or canary.duration_sum_s < DELAY_MARGIN_S:
-        return ""
     mean_s, other_mean_s = (sample.duration_sum_s / max(1, _count_events(sample)) for sample in (canary, reference))
+    is_delayed = canary.delay_s > evidence.stable.delay_s + DELAY_MARGIN_S or mean_s > other_mean_s + DELAY_MARGIN_S
+    if not is_delayed or not reference.attempts or canary.duration_sum_s < DELAY_MARGIN_S or mean_s < 2 * other_mean_s:
+        return ""
     # One long call can double a mean. So count the calls that take over twice as long as 90 % of the old version's.
     totals = itertools.accumulate(reference.duration_counts)
     first_slow = 2 + sum(total < 0.9 * reference.attempts for total in totals)
-    slow, other_slow = (sum(sample.duration_counts[first_slow:]) for sample in (canary, reference))
-    share = _compute_share(canary.attempts, reference.attempts)
-    if mean_s < 2 * other_mean_s or compute_p_value(slow, other_slow, share) >= significance:
+    if first_slow >= len(BOUNDS_S):  # the histogram is too coarse there
+        is_slower = canary.attempts >= SUCCESSES_MIN and mean_s >= LONG_CALL_RATIO_MAX * other_mean_s
+    else:
+        slow, other_slow = (sum(sample.duration_counts[first_slow:]) for sample in (canary, reference))
+        is_slower = (
+            compute_p_value(slow, other_slow, _compute_share(canary.attempts, reference.attempts)) < significance
+        )
+    if not is_slower:
         return ""
-    return (
-        f"its events wait {canary.delay_s:.1f} s, because each takes {mean_s * 1000:.1f} ms instead of "
-        f"{other_mean_s * 1000:.1f} ms"
-    )
+    return f"its events wait longer, because each takes {mean_s * 1000:.1f} ms instead of {other_mean_s * 1000:.1f} ms"
 
 
 def _compare_progress(evidence: Evidence) -> str:
@@ -184,7 +220,7 @@ def _compare_progress(evidence: Evidence) -> str:
     if canary.stalled_s <= 2 * stable.stalled_s:
         return ""
     is_failing = canary.retrying and canary.failures - canary.first_failures >= FAILING_ATTEMPTS - 1
-    has_lasting_failures = stable.retrying or recent.failures > 2 * recent.first_failures
+    has_lasting_failures = _has_lasting_failures(evidence)
     limit_s = 2 * FAILING_S if recent.failures else FAILING_S
     if evidence.stops_at_dead_letter and is_failing and not has_lasting_failures and canary.stalled_s >= limit_s:
         return f"an event keeps failing for {canary.stalled_s:.0f} s, which does not happen with the old version"
@@ -195,10 +231,15 @@ def _compare_progress(evidence: Evidence) -> str:
     return ""
 
 
-def _check_success(evidence: Evidence) -> str:
+def _check_success(evidence: Evidence, significance: float) -> str:
     """Finds a canary that has only failed, although that is too little evidence for a rate."""
     canary, reference = evidence.canary, evidence.reference
-    has_failed = canary.failures >= 2 or (canary.crashes and canary.stalled_s and not canary.records)
-    if has_failed and canary.attempts <= canary.failures and reference.failures * 2 < reference.attempts:
-        return "it has failed, and has not handled any event successfully"
-    return ""
+    failure_count = canary.failures + (canary.crashes if canary.stalled_s else 0)
+    if canary.successes or not failure_count:
+        return ""
+    failure_rate = (reference.failures + 0.5) / (reference.attempts + 1)  # Jeffreys's estimate, which is never 0
+    if _has_lasting_failures(evidence):  # then the attempts of one event are not independent
+        failure_count = max(1, canary.first_failures)
+    if failure_rate ** min(failure_count, 100) > significance or failure_rate > 0.5:
+        return ""
+    return "it has failed, and has not handled any event successfully"

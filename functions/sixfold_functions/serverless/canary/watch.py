@@ -19,7 +19,7 @@ from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless.canary.reports import Reports
 from sixfold_functions.serverless.canary.trial import Trial
-from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample
+from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, find_missing_evidence
 from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import WorkerSpec, Workload, list_workloads
 from sixfold_functions.serverless.model import Comparison, Declaration, FunctionStatus, Observation, WorkerStatus
@@ -37,6 +37,8 @@ class Verdict(NamedTuple):
     reason: str
     """Why it must be rolled back; empty if it has passed."""
     comparisons: tuple[Comparison, ...]
+    is_untested: bool = False
+    """Whether the reason is only a lack of evidence."""
 
 
 async def watch(
@@ -70,15 +72,18 @@ async def watch(
             async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
                 _add_reports(process, reports, records)
             statuses = (await STATUS.read(process))[FUNCTIONS]
+            evidence = {pair: pair.collect(reports, statuses.get(pair.function), clock.monotonic()) for pair in pairs}
             if trial is not None:
                 obstacles = (pair.find_obstacle(reports, statuses.get(pair.function)) for pair in pairs)
                 trial.update(next(filter(None, obstacles), ""), clock.monotonic())
+                _note_evidence(trial, evidence)
+            is_due = trial is not None and not trial.left_s
             is_final = trial is not None and trial.is_over(has_caught_up=has_caught_up)
-            verdict = _judge(pairs, reports, statuses, clock.monotonic(), is_final=is_final)
+            verdict = _judge(evidence, clock.monotonic(), is_due=is_due, is_final=is_final)
+            if not verdict.reason and trial is not None and (reason := _explain_untested(trial, is_final=is_final)):
+                return Verdict(reason, verdict.comparisons, is_untested=True)
             if verdict.reason or is_final:
                 return verdict
-            if trial is not None and trial.failure:
-                return verdict._replace(reason=trial.failure)
             await on_progress(verdict.comparisons)
             await clock.sleep(INTERVAL_S)
 
@@ -112,6 +117,10 @@ class _Pair:
         return (
             f"events wait for {self.function}, and it has tried none" if self.waiting and not sample.has_tried else ""
         )
+
+    def is_busy(self, canary: Sample) -> bool:
+        """Whether the canary works on events, and does not only wait for new ones or for a retry."""
+        return bool(canary.running or (self.waiting and not canary.retrying))
 
     async def list_waiting(self, bus: Bus, lags: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         """Returns the canary's partitions in which events wait."""
@@ -163,13 +172,27 @@ async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
     return not any(pair.due_offsets for pair in pairs)
 
 
-def _judge(
-    pairs: Sequence[_Pair], reports: Reports, statuses: Mapping[str, FunctionStatus], now_s: float, *, is_final: bool
-) -> Verdict:
+def _note_evidence(trial: Trial, evidence: Mapping[_Pair, Evidence]) -> None:
+    missing = {pair: find_missing_evidence(own, trial.successes_min) for pair, own in evidence.items()}
+    lacking = [pair for pair, text in missing.items() if text]
+    trial.note_evidence(
+        ", and ".join(f"{missing[pair]} of {pair.function}" for pair in lacking),
+        successes=min((evidence[pair].canary.successes for pair in lacking), default=0),
+        is_busy=all(pair.is_busy(evidence[pair].canary) for pair in lacking),
+    )
+
+
+def _explain_untested(trial: Trial, *, is_final: bool) -> str:
+    if is_final and trial.time.missing:
+        advice = "send it events, choose a longer canary, or accept the risk with --allow-untested"
+        return f"its canary has waited in vain for {trial.time.missing}; {advice}"
+    return trial.failure
+
+
+def _judge(evidence_by_pair: Mapping[_Pair, Evidence], now_s: float, *, is_due: bool, is_final: bool) -> Verdict:
     reasons, comparisons = [], []
-    for pair in pairs:
-        evidence = pair.collect(reports, statuses.get(pair.function), now_s)
-        if reason := pair.judge.judge(evidence, now_s, is_final=is_final):
+    for pair, evidence in evidence_by_pair.items():
+        if reason := pair.judge.judge(evidence, now_s, is_due=is_due, is_final=is_final):
             reasons.append(f"the canary of {pair.function} does worse: {reason}")
         stable = evidence.stable if evidence.stable.partitions or not pair.delays_s else evidence.recent
         comparisons.append(
@@ -181,6 +204,7 @@ def _judge(
 def _observe(sample: Sample) -> Observation:
     return Observation(
         records=sample.records,
+        successes=sample.successes,
         attempts=sample.attempts,
         failures=sample.failures,
         dead_letters=sample.dead_letters,

@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import socket
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -256,7 +256,7 @@ class ForkServerPool:
     def __init__(self, process: Process) -> None:
         self._process = process
         self._idle_s = read_timeout_s(os.environ, IDLE_VARIABLE, IDLE_S)
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[Hashable, _Entry] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """With those of the servers that are ending."""
 
@@ -266,7 +266,7 @@ class ForkServerPool:
 
         The processes that were forked from it end with it. So stay in the block while they run.
         """
-        entry = self._entries.get(version.id) or self._start(version)
+        entry = self._entries.get(version.launch_key) or self._start(version)
         entry.users += 1
         if entry.timer is not None:
             entry.timer.cancel()
@@ -277,23 +277,23 @@ class ForkServerPool:
             yield server
         finally:
             entry.users -= 1
-            if not entry.users and self._entries.get(version.id) is entry:
-                entry.timer = asyncio.get_running_loop().call_later(self._idle_s, self._end, version.id)
+            if not entry.users and self._entries.get(version.launch_key) is entry:
+                entry.timer = asyncio.get_running_loop().call_later(self._idle_s, self._end, version.launch_key)
 
-    def end_idle(self, retained: Collection[str]) -> None:
-        """Ends the fork servers that are not in use, except those of the versions with the ids `retained`."""
-        for version_id, entry in list(self._entries.items()):
-            if not entry.users and version_id not in retained:
-                self._end(version_id)
+    def end_idle(self, retained: Collection[Hashable]) -> None:
+        """Ends the fork servers that are not in use, except those whose `Version.launch_key` is in `retained`."""
+        for key, entry in list(self._entries.items()):
+            if not entry.users and key not in retained:
+                self._end(key)
 
     async def close(self) -> None:
         """Ends all fork servers, and with them their processes."""
-        for version_id in list(self._entries):
-            self._end(version_id)
+        for key in list(self._entries):
+            self._end(key)
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _start(self, version: Version) -> _Entry:
-        entry = self._entries[version.id] = _Entry(asyncio.get_running_loop().create_future())
+        entry = self._entries[version.launch_key] = _Entry(asyncio.get_running_loop().create_future())
         entry.task = asyncio.create_task(self._run(version, entry), name=f"fork server of {version.application}")
         self._tasks.add(entry.task)
         entry.task.add_done_callback(self._tasks.discard)
@@ -304,18 +304,18 @@ class ForkServerPool:
             async with _open_fork_server(self._process, version) as server:
                 entry.started.set_result(server)
                 await server.server.wait()
-                self._remove(version.id, entry)
+                self._remove(version.launch_key, entry)
         except Exception as error:
-            self._remove(version.id, entry, error)
+            self._remove(version.launch_key, entry, error)
 
-    def _end(self, version_id: str) -> None:
-        entry = self._entries[version_id]
-        self._remove(version_id, entry, StartError("the fork server was stopped"))
+    def _end(self, key: Hashable) -> None:
+        entry = self._entries[key]
+        self._remove(key, entry, StartError("the fork server was stopped"))
         entry.task.cancel()
 
-    def _remove(self, version_id: str, entry: _Entry, error: Exception | None = None) -> None:
-        if self._entries.get(version_id) is entry:
-            del self._entries[version_id]
+    def _remove(self, key: Hashable, entry: _Entry, error: Exception | None = None) -> None:
+        if self._entries.get(key) is entry:
+            del self._entries[key]
         if entry.timer is not None:
             entry.timer.cancel()
         if error is not None and not entry.started.done():

@@ -90,7 +90,7 @@ class Host:
                     await self._changed.wait()
             self._changed.clear()
             specs = [spec for workload in self._workloads.values() for spec in (*workload.specs, workload.predecessor)]
-            self._pool.end_idle({spec.version.id for spec in specs if spec is not None})
+            self._pool.end_idle({spec.version.launch_key for spec in specs if spec is not None})
             try:
                 await self._write_status()
                 await self.reporter.report()

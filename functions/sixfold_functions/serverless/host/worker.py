@@ -12,12 +12,13 @@ from typing import Literal
 
 from sixfold.bus.base import BusError
 from sixfold.process import Process
-from sixfold.release.protocol import Failed, WorkerArguments, WorkerMessage
+from sixfold.release.protocol import Failed, Retire, WorkerArguments, WorkerMessage
 from sixfold.supervisor import spawn
 from sixfold.supervisor.child import Child, ChildEvent, ChildState, describe_exit
 from sixfold.supervisor.entrypoint import FINISHED_CODE
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
+from sixfold.worker import settings
 from sixfold.worker.load import Load
 from sixfold_functions.serverless.host.desired import WorkerSpec
 from sixfold_functions.serverless.host.fork_server import ForkedChild, ForkServer, ForkServerPool, StartError
@@ -31,8 +32,6 @@ PREFIX = "released"
 """Worker processes and their logs are named `released.FUNCTION.SLOT`."""
 CRASH_LOOP = 3
 """After this many failures in a row, a worker is a problem of its function."""
-ABANDON_S = 2.0
-"""How long the worker of a canary that was rolled back may finish its work."""
 _ENTRY = "sixfold.release.worker:main"
 _REASON_CHARS_MAX = 1000
 _STATES: dict[ChildState, Literal["starting", "running", "stopping", "waiting", "halted"]] = {
@@ -76,10 +75,14 @@ class Worker:
         members: Members,
         spec: WorkerSpec,
         slot: int,
+        timeout_s: float,
         on_change: Callable[[], None],
         on_load: Callable[[WorkerSpec], None],
     ) -> None:
-        """Starts the worker. No other worker of its function may have the number `slot`."""
+        """Starts the worker. No other worker of its function may have the number `slot`.
+
+        `timeout_s` is the longest time limit of a call in any worker of the function.
+        """
         self.spec = spec
         self.slot = slot
         self.name = f"{PREFIX}.{spec.declaration.name}.{slot}"
@@ -92,7 +95,8 @@ class Worker:
         self._members = members
         self._on_change = on_change
         self._retired = asyncio.Event()
-        self._kill_timer: asyncio.TimerHandle | None = None
+        self._timeout_s = timeout_s
+        self._has_process = False
         self._crashes = 0
         self._error = ""
         self._last_line = ""
@@ -122,22 +126,16 @@ class Worker:
         return self._child.state is ChildState.STOPPED
 
     def retire(self) -> None:
-        """Asks the worker to finish its current work and to end."""
-        if not self.is_retired:
-            self._retired.set()
+        """Asks the worker to finish its current work and to end. Unless the host stops, no call is cancelled."""
+        was_retired = self.is_retired
+        self._retired.set()
+        if self._process.stopping.is_set() or not self._has_process:
             self._child.apply(ChildEvent.STOP)
+        if not was_retired:
             self._on_change()
-
-    def abandon(self) -> None:
-        """As `retire`, but kills the worker after `ABANDON_S`. Its successor repeats what it has not committed."""
-        self.retire()
-        if self._kill_timer is None:
-            self._kill_timer = asyncio.get_running_loop().call_later(ABANDON_S, self._child.kill)
 
     async def close(self) -> None:
         """Waits for the worker's tasks. Call it when the worker has ended."""
-        if self._kill_timer is not None:
-            self._kill_timer.cancel()
         await self._child.close()
 
     def get_status(self) -> WorkerStatus:
@@ -187,6 +185,7 @@ class Worker:
                 variables={**launch.environment, **self._members.build_variables(self.slot)},
                 descriptors=launch.descriptors,
             )
+            self._has_process = True
             return _Run(
                 forked, asyncio.create_task(self._follow(forked, server.launch, stack.pop_all()), name=self.name)
             )
@@ -216,6 +215,8 @@ class Worker:
             version_id=self.spec.version.id,
             placement=self.spec.placement,
             stops_at_dead_letter=self.spec.stops_at_dead_letter,
+            timeout_s=self._timeout_s,
+            start_offsets=self.spec.declaration.start_offsets,
             module_file=server.module_file,
             data_dir=os.fspath(server.launch.data_dir),
             bus_url=server.launch.bus_url,
@@ -225,6 +226,8 @@ class Worker:
         """Handles the messages of a process until it ends. Returns its exit code."""
         async with lease:
             lease.push_async_callback(forked.close)
+            retirement = asyncio.create_task(self._send_retirement(forked), name=f"retirement of {self.name}")
+            lease.callback(retirement.cancel)
             with contextlib.suppress(ValueError):  # the user's code can write to the channel
                 while (message := await forked.channel.receive(WorkerMessage)) is not None:
                     self._on_message(message)
@@ -237,7 +240,17 @@ class Worker:
             await self._members.remove_ended()
         if code not in (0, FINISHED_CODE):
             await end_reports(self._process, lambda name: name == self.name)
+        self._has_process = False
+        if self.is_retired:
+            self._child.apply(ChildEvent.STOP)
         return code
+
+    async def _send_retirement(self, forked: ForkedChild) -> None:
+        await self._retired.wait()
+        with contextlib.suppress(OSError):
+            await forked.channel.send(Retire())
+        await self._process.clock.sleep(settings.DEFAULT.fit_to_calls(self._timeout_s).release_s)
+        self._child.apply(ChildEvent.STOP)
 
     def _on_message(self, message: WorkerMessage) -> None:
         if isinstance(message, Failed):

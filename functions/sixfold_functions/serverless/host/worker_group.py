@@ -60,7 +60,8 @@ class WorkerGroup:
             self._changed.set()
 
     def stop(self) -> None:
-        self.update(self.workload._replace(specs=()))
+        self.update(self.workload._replace(specs=(), predecessor=None))
+        self._changed.set()  # if the host stops, workers that are retired already must end sooner
 
     async def run(self) -> None:
         """Follows changes of the workload and of the workers, until no worker is wanted and none is left."""
@@ -136,7 +137,7 @@ class WorkerGroup:
         )
         for worker in outdated:
             if worker.spec.is_canary and specs and all(spec.version.id != worker.spec.version.id for spec in specs):
-                worker.abandon()  # it was rolled back, and its successor cannot join while one of its handlers hangs
+                worker.retire()  # it was rolled back, so it must start no further call
             # Until then it keeps the partitions that no new worker has taken, and gets back those of one that fails.
             elif worker.spec != predecessor and (is_ready or worker.has_ended or not worker.has_been_ready):
                 worker.retire()
@@ -156,8 +157,13 @@ class WorkerGroup:
             # Slots are reused, so that the logs, journals and metrics of a function do not grow with its releases.
             used_slots = {worker.slot for worker in self.workers}
             slot = next(number for number in itertools.count() if number not in used_slots)
-            worker = Worker(self._process, self._pool, self._members, spec, slot, self._changed.set, self._on_load)
-            self.workers.append(worker)
+            specs = (spec, *self.workload.specs, *(worker.spec for worker in self.workers))
+            timeout_s = max(other.declaration.timeout_s for other in specs)
+            self.workers.append(
+                Worker(
+                    self._process, self._pool, self._members, spec, slot, timeout_s, self._changed.set, self._on_load
+                )
+            )
 
 
 def _covers_all(placements: Collection[Placement]) -> bool:

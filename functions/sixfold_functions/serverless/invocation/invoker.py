@@ -12,7 +12,7 @@ import contextlib
 import functools
 import json
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Hashable, Iterator
 
 import msgspec
 
@@ -105,8 +105,8 @@ class Invoker:
     def __init__(self, process: Process, rng: random.Random) -> None:
         self._process = process
         self._rng = rng
-        self._sandboxes: dict[str, _Sandbox] = {}
-        """By the id of their version."""
+        self._sandboxes: dict[Hashable, _Sandbox] = {}
+        """By `Version.launch_key`."""
         self._call_counts = collections.Counter[str]()
         """The running calls by the id of their application."""
         self.call_ended = asyncio.Event()
@@ -150,11 +150,13 @@ class Invoker:
             await asyncio.gather(*(sandbox.close() for sandbox in self._sandboxes.values()))
 
     async def _close_unused(self) -> None:
-        existing_ids = {version.id for version in (await STORE.read(self._process))[VERSIONS].values()}
-        for version_id, sandbox in list(self._sandboxes.items()):
+        catalog = await STORE.read(self._process)
+        versions = [catalog.get_version(version.application, version.number) for version in catalog[VERSIONS].values()]
+        current_keys = {version.launch_key for version in versions if version is not None}
+        for key, sandbox in list(self._sandboxes.items()):
             is_idle = self._process.clock.monotonic() - sandbox.used_at_s > IDLE_TIMEOUT_S
-            if not sandbox.call_count and (is_idle or version_id not in existing_ids):
-                await self._sandboxes.pop(version_id).close()
+            if not sandbox.call_count and (is_idle or key not in current_keys):
+                await self._sandboxes.pop(key).close()
 
     def _check_concurrency(self, application: Application, reservations: dict[str, int]) -> None:
         limit = application.reserved_concurrency
@@ -168,9 +170,9 @@ class Invoker:
 
     @contextlib.asynccontextmanager
     async def _use_sandbox(self, version: Version) -> AsyncIterator[_Sandbox]:
-        if version.id not in self._sandboxes:
-            self._sandboxes[version.id] = _Sandbox(self._process, version)
-        sandbox, one_call = self._sandboxes[version.id], collections.Counter([version.application_id])
+        if version.launch_key not in self._sandboxes:
+            self._sandboxes[version.launch_key] = _Sandbox(self._process, version)
+        sandbox, one_call = self._sandboxes[version.launch_key], collections.Counter([version.application_id])
         sandbox.call_count += 1
         self._call_counts += one_call
         try:

@@ -83,6 +83,7 @@ async def open_launch(
     system_dir = process.data_dir.resolve()
     has_bus = not version.configuration.runtime  # a handler of Lambda gets its events from the host
     own_variables = await variables.decrypt_variables(process, version)
+    own_variables |= await variables.decrypt_secrets(process, version)
     async with contextlib.AsyncExitStack() as stack:
         directory = await stack.enter_async_context(_reserve_directory(system_dir / LAUNCHES))
         temporary, settings_dir = directory / "tmp", directory / "settings"

@@ -26,7 +26,7 @@ from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.kms import client as kms
 from sixfold_functions.serverless.isolation import role
-from sixfold_functions.serverless.model import Version
+from sixfold_functions.serverless.model import Configuration, Version
 
 BYTES_MAX = 4096
 """AWS's limit for all names and values, as JSON."""
@@ -159,6 +159,12 @@ async def decrypt_variables(process: Process, version: Version, caller: iam.Call
         async with _create_client(process, credentials, configuration.kms_key_arn) as client:
             key = await client.decrypt(envelope.encrypted_key, context)
         return msgspec.json.decode(AESGCM(key).decrypt(envelope.nonce, envelope.ciphertext, None), type=dict[str, str])
+
+
+async def decrypt_secrets(process: Process, version: Version) -> dict[str, str]:
+    """Returns the secrets that a version gets. Raises VariablesError or BusError."""
+    configuration = Configuration(encrypted_variables=version.secrets.encrypted)
+    return await decrypt_variables(process, msgspec.structs.replace(version, configuration=configuration))
 
 
 def _build_context(application: str, application_id: str) -> dict[str, str]:

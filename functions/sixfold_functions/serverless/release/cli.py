@@ -1,4 +1,4 @@
-"""The commands `release`, `rollback`, `promote`, `versions` and `serverless delete`. They act as the operator."""
+"""The commands `release`, `configure`, `rollback`, `promote`, `versions` and `serverless delete`. They act as the operator."""
 
 from __future__ import annotations
 
@@ -28,6 +28,27 @@ app = typer.Typer(no_args_is_help=True)
 
 NameArgument = Annotated[str, typer.Argument(help="An application, or one of its functions.", show_default=False)]
 NoWaitOption = Annotated[bool, typer.Option("--no-wait", help="Return as soon as it has started.")]
+CanaryOption = Annotated[
+    str | None, typer.Option(metavar="DURATION", help="First run it on some partitions, for example for 10m.")
+]
+CanaryPartitionsOption = Annotated[int, typer.Option(metavar="N", help="How many partitions the canary gets.")]
+AllowUntestedOption = Annotated[
+    bool, typer.Option("--allow-untested", help="Let the canary pass although it has had too few events.")
+]
+MemoryOption = Annotated[int | None, typer.Option(metavar="MB", help="The memory limit of each worker.")]
+RoleOption = Annotated[str | None, typer.Option(help="The IAM role of the functions; '' removes it.")]
+EnvOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME[=VALUE]", help="Set a variable. Without a value, it gets the one in your shell."),
+]
+EnvFilesOption = Annotated[
+    list[Path] | None, typer.Option("--env-file", metavar="FILE", help="Set the variables in a file of NAME=VALUE.")
+]
+SecretOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME[=VALUE]", help="As --env, but all versions get it, so a rollback keeps it."),
+]
+UnsetEnvOption = Annotated[list[str] | None, typer.Option(metavar="NAME", help="Remove a variable or a secret.")]
 
 
 @command()
@@ -37,20 +58,15 @@ async def release(
     name: Annotated[
         str | None, typer.Option(help="The application.", show_default="the directory's name, as in shop/app.py")
     ] = None,
-    canary: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="First run it on some partitions, for example for 10m.")
-    ] = None,
-    canary_partitions: Annotated[int, typer.Option(metavar="N", help="How many partitions the canary gets.")] = 1,
-    memory: Annotated[int | None, typer.Option(metavar="MB", help="The memory limit of each worker.")] = None,
-    role: Annotated[str | None, typer.Option(help="The IAM role of the functions; '' removes it.")] = None,
-    env: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME[=VALUE]", help="Set a variable. Without a value, it gets the one in your shell."),
-    ] = None,
-    env_files: Annotated[
-        list[Path] | None, typer.Option("--env-file", metavar="FILE", help="Set the variables in a file of NAME=VALUE.")
-    ] = None,
-    unset_env: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Remove a variable.")] = None,
+    canary: CanaryOption = None,
+    canary_partitions: CanaryPartitionsOption = 1,
+    allow_untested: AllowUntestedOption = False,
+    memory: MemoryOption = None,
+    role: RoleOption = None,
+    env: EnvOption = None,
+    env_files: EnvFilesOption = None,
+    secret: SecretOption = None,
+    unset_env: UnsetEnvOption = None,
     check: Annotated[bool, typer.Option("--check", help="Only run the checks.")] = False,
     no_wait: NoWaitOption = False,
     as_json: output.JsonOption = False,
@@ -58,30 +74,33 @@ async def release(
     """Check your functions, and let the system run them as a new version.
 
     The memory limit, the role and the variables carry over from the live version. Exits with 1 if the release is
-    rejected or rolled back.
+    rejected, rolled back or untested.
 
     Example:  sixfold release app.py --canary 10m
     """
     if not file.is_file() or file.suffix != ".py":
         raise UsageError(f"expected a Python file such as app.py, found {'no file ' * (not file.exists())}{file}")
     file = file.parent.resolve() / file.name
-    variables = {key: value for path in env_files or () for key, value in env_file.read(path).items()}
-    variables.update(env_file.parse_options(env or (), os.environ))
     application = client.derive_name(file.parent.name, file.name) if name is None else name
     options = client.Options(
-        entry_point="",
         memory_mb=memory,
         role=role,
-        variables=variables,
+        variables=_read_variables(env_files, env),
+        secrets=env_file.parse_options(secret or (), os.environ, "--secret"),
         unset_variables=tuple(unset_env or ()),
         canary_s=0 if canary is None else client.parse_duration_s(canary),
         canary_partitions=canary_partitions,
+        allow_untested=allow_untested,
         check_only=check,
     )
     options.validate()
     async with _open_call(ctx, "UpdateFunctionCode", application) as call:
         with Wait(f"packing {file.parent}"):
             archive = await asyncio.to_thread(client.pack, file, excluded=[call.process.data_dir, *(env_files or ())])
+        if archive.left_out:
+            output.errors.print(
+                f"Left out: {', '.join(archive.left_out)}", markup=False, highlight=False, soft_wrap=True
+            )
         options = replace(options, entry_point=archive.entry_point)
         started = await client.start_release(
             call, application, archive.data, options, source=str(file), is_default_name=name is None
@@ -90,6 +109,49 @@ async def release(
             output.errors.print("No version is live yet, so this release has no canary.", highlight=False)
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
     return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+@command()
+async def configure(
+    ctx: typer.Context,
+    name: NameArgument,
+    secret: SecretOption = None,
+    env: EnvOption = None,
+    env_files: EnvFilesOption = None,
+    unset_env: UnsetEnvOption = None,
+    memory: MemoryOption = None,
+    role: RoleOption = None,
+    canary: CanaryOption = None,
+    canary_partitions: CanaryPartitionsOption = 1,
+    allow_untested: AllowUntestedOption = False,
+    no_wait: NoWaitOption = False,
+    as_json: output.JsonOption = False,
+) -> Result:
+    """Change secrets or settings of the live code. It needs no working copy.
+
+    The change is checked and takes over as a release does. Other settings than secrets make a new version.
+
+    Example:  sixfold configure shop --secret BANK_TOKEN
+    """
+    options = client.Options(
+        memory_mb=memory,
+        role=role,
+        variables=_read_variables(env_files, env),
+        secrets=env_file.parse_options(secret or (), os.environ, "--secret"),
+        unset_variables=tuple(unset_env or ()),
+        canary_s=0 if canary is None else client.parse_duration_s(canary),
+        canary_partitions=canary_partitions,
+        allow_untested=allow_untested,
+    )
+    async with _open_call(ctx, "UpdateFunctionConfiguration", name) as call:
+        started = await client.start_configuration(call, name, options)
+        ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
+    return Result(ended, view.format_result(ended), exit_code=int(ended.has_failed))
+
+
+def _read_variables(files: list[Path] | None, options: list[str] | None) -> dict[str, str]:
+    variables = {name: value for path in files or () for name, value in env_file.read(path).items()}
+    return variables | env_file.parse_options(options or (), os.environ)
 
 
 @command()
@@ -103,7 +165,7 @@ async def rollback(
 ) -> Result:
     """Return an application to the version before, or end its running release.
 
-    A second rollback goes further back. It does not undo the rows and events that a version has written.
+    A second rollback goes further back. It keeps the secrets, and does not undo the rows and events that a version has written.
 
     Example:  sixfold rollback shop
     """

@@ -12,13 +12,13 @@ from sixfold.errors import UsageError
 _LINE = re.compile(r"(?:export\s+)?([A-Za-z_]\w*)\s*=\s*(.*)", re.ASCII)
 
 
-def parse_options(options: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
+def parse_options(options: Iterable[str], environ: Mapping[str, str], flag: str = "--env") -> dict[str, str]:
     """Parses `NAME=VALUE`, and `NAME` for the value in `environ`. Raises UsageError."""
     variables = {}
     for option in options:
         name, has_value, value = option.partition("=")
         if not has_value and name not in environ:
-            raise UsageError(f"--env {name[:100]}: your environment has no such variable; set it, or pass NAME=VALUE")
+            raise UsageError(f"{flag} {name[:100]}: your environment has no such variable; set it, or pass NAME=VALUE")
         variables[name] = value if has_value else environ[name]
     return variables
 

@@ -28,16 +28,21 @@ class ConflictError(UsageError):
 class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of a release. A setting that is None, and a variable that is not named, keep their live value."""
 
-    entry_point: str
-    """The file with the functions, as a path in the archive."""
+    entry_point: str = ""
+    """The file with the functions, as a path in the archive; empty without an archive."""
     memory_mb: int | None = None
     role: str | None = None
     """The name or ARN of an IAM role; empty to remove the role."""
     variables: dict[str, str] = {}
+    secrets: dict[str, str] = {}
+    """Variables that all versions get. A rollback keeps them."""
     unset_variables: tuple[str, ...] = ()
+    """Names of variables or secrets."""
     canary_s: int = 0
     """How long a canary runs; 0 for none."""
     canary_partitions: int = 1
+    allow_untested: bool = False
+    """Whether a canary may pass without successful events."""
     check_only: bool = False
 
     def validate(self) -> None:
@@ -52,12 +57,17 @@ class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise UsageError(f"expected 1 to 10,000 partitions for the canary, found {self.canary_partitions}")
         if self.canary_partitions != 1 and not self.canary_s:
             raise UsageError("the canary has a number of partitions, but no duration; add one, such as 10m")
-        if both := sorted(self.variables.keys() & self.unset_variables):
+        if self.allow_untested and not self.canary_s:
+            raise UsageError("an untested canary is allowed, but there is no canary; add a duration, such as 10m")
+        if both := sorted(self.variables.keys() & self.secrets):
+            raise UsageError(f"{both[0][:100]} is both a variable and a secret; choose one")
+        if both := sorted((self.variables | self.secrets).keys() & self.unset_variables):
             raise UsageError(f"the variable {both[0][:100]} is both set and removed; choose one")
 
     @property
     def has_settings(self) -> bool:
-        return self.memory_mb is not None or self.role is not None or bool(self.variables or self.unset_variables)
+        has_variables = bool(self.variables or self.secrets or self.unset_variables)
+        return self.memory_mb is not None or self.role is not None or has_variables
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,7 +76,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     release: Release
     """Its first state."""
     candidate: Version
-    """A draft without a number, or an existing version for a rollback."""
+    """A draft without a number, or an existing version for a rollback. Its secrets become those of the application."""
     previous: Alias | None
     """The alias `live` at the start. An undo restores it."""
     source: str = ""
@@ -74,6 +84,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     checks: Literal["first", "only", "skip"] = "first"
     canary_s: int = 0
     canary_partitions: int = 1
+    allow_untested: bool = False
+    ends_digest: str = ""
+    """See `latest.store_ends`."""
 
 
 def parse_duration_s(text: str) -> int:

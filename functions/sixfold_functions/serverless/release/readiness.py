@@ -17,7 +17,11 @@ CRASHES_MAX = 2
 class Readiness:
     """Follows the workers of `functions` at `revision`. They are ready after they have all run for `stable_s` seconds."""
 
-    def __init__(self, functions: Collection[str], revision: int, now_s: float, *, stable_s: float = 0.0) -> None:
+    def __init__(
+        self, functions: Collection[str], revision: int, now_s: float, *, stable_s: float = 0.0, handover_s: float = 0.0
+    ) -> None:
+        """`handover_s` is how long the workers before them may take to finish their calls."""
+        self._timeout_s = TIMEOUT_S + handover_s
         self.is_ready = False
         self.failure = ""
         """Why they will not become ready."""
@@ -59,9 +63,9 @@ class Readiness:
             self.failure = f"a worker of {name} has crashed {worker.crashes} times: {worker.reason}"
         elif now_s - self._without_problem_s >= PROBLEM_TIMEOUT_S:
             self.failure = problems[0]
-        elif pending and now_s - self._started_s >= TIMEOUT_S:
+        elif pending and now_s - self._started_s >= self._timeout_s:
             self.failure = (
-                f"the workers of {', '.join(sorted(set(pending)))} were not ready within {TIMEOUT_S:g} s; see "
+                f"the workers of {', '.join(sorted(set(pending)))} were not ready within {self._timeout_s:g} s; see "
                 "`sixfold logs serverless.host`"
             )
         self.is_ready = not self.failure and not pending and now_s - self._stable_since_s >= self._stable_s

@@ -21,10 +21,12 @@ T = TypeVar("T")
 Handler = Callable[[iam.ApiCall, Request], Awaitable[object]]
 
 _SMALL_BODY_BYTES_MAX = 1024
+_SETTINGS_BYTES_MAX = 64 * 1024
 _STATUSES = {"AccessDeniedException": 403, "AccessDenied": 403, "ServiceUnavailable": 503}
 
 
 class _ReleaseBody(client.Options, frozen=True, kw_only=True):
+    entry_point: str
     archive: bytes
     """A ZIP archive, in base64."""
 
@@ -75,6 +77,13 @@ def routes(gateway: Gateway) -> Sequence[Route]:
         build_route(
             "POST", "/{name}/releases", _release, "UpdateFunctionCode", "CreateFunction", body_bytes_max=BODY_BYTES_MAX
         ),
+        build_route(
+            "POST",
+            "/{name}/configuration",
+            _configure,
+            "UpdateFunctionConfiguration",
+            body_bytes_max=_SETTINGS_BYTES_MAX,
+        ),
         build_route("GET", "/{name}/releases/{release}", _read_release, "GetFunction"),
         build_route("POST", "/{name}/rollback", _roll_back, "UpdateAlias"),
         build_route("POST", "/{name}/promotion", _promote, "UpdateAlias"),
@@ -96,6 +105,11 @@ async def _delete(call: iam.ApiCall, request: Request) -> None:
 async def _release(call: iam.ApiCall, request: Request) -> object:
     body = await _read_body(request, _ReleaseBody)
     return await client.start_release(call, request.path_params["name"], body.archive, body)
+
+
+async def _configure(call: iam.ApiCall, request: Request) -> object:
+    options = await _read_body(request, client.Options)
+    return await client.start_configuration(call, request.path_params["name"], options)
 
 
 async def _read_release(call: iam.ApiCall, request: Request) -> object:

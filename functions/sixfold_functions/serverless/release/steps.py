@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
 from sixfold.publisher import Publisher
+from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_events import Tombstone
 from sixfold_events.types.serverless import ServerlessCatalogChanged
 from sixfold_functions.racing import race
@@ -33,6 +34,7 @@ from sixfold_functions.serverless.catalog import (
 )
 from sixfold_functions.serverless.model import (
     LIVE,
+    SUCCESSES_MIN,
     Application,
     Canary,
     CheckResult,
@@ -42,8 +44,8 @@ from sixfold_functions.serverless.model import (
     Version,
 )
 from sixfold_functions.serverless.pauses import list_paused
+from sixfold_functions.serverless.release import latest, readiness
 from sixfold_functions.serverless.release import plan as plans
-from sixfold_functions.serverless.release import readiness
 from sixfold_functions.serverless.release.plan import Plan
 
 T = TypeVar("T")
@@ -54,9 +56,9 @@ CHECKS_TIMEOUT_S = 3600.0
 REASON_CHARS_MAX = 4000
 _UNTIL_DONE = Retry(attempts_max=sys.maxsize, backoff_max_s=5.0)
 """For the steps that change the catalog. They fail only while the bus does, and a release must not end halfway."""
-_WAIT_TIMEOUT_S = readiness.TIMEOUT_S + 60
-_WATCH_TIMEOUT_S = 2 * plans.CANARY_S_MAX + _WAIT_TIMEOUT_S
-"""A canary may lose as much time as it is tested."""
+_WAIT_TIMEOUT_S = readiness.TIMEOUT_S + 2 * HANDOVER_MAX_S + 60
+_WATCH_TIMEOUT_S = 3 * plans.CANARY_S_MAX + (SUCCESSES_MIN + 3) * HANDOVER_MAX_S + _WAIT_TIMEOUT_S
+"""A canary may lose as much time as it is tested, and then wait for evidence."""
 _POLL_INTERVAL_S = 0.1
 _PROGRESS_INTERVAL_S = 2.0
 _END_TOLERANCE_MS = 5000
@@ -65,6 +67,10 @@ _END_TOLERANCE_MS = 5000
 
 class ReleaseError(errors.SixfoldError):
     """A release must not go on. The message is the reason that users see."""
+
+
+class UntestedError(ReleaseError):
+    """A canary has not given enough evidence."""
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,10 +131,12 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
     await _update(ctx, checks=checked.results)
     if failed := [result for result in checked.results if result.problems]:
         raise ReleaseError(f"the check `{failed[0].name}` has failed: {failed[0].problems[0]}"[:REASON_CHARS_MAX])
-    version = plan.candidate if plan.release.is_rollback else checked.version
-    if live is not None and not plan.release.is_rollback and changes.has_same_content(live, version):
+    if plan.release.is_rollback:
+        return Rollout(plan=plan, version=plan.candidate)
+    version = await latest.add_start_offsets(ctx.process, checked.version, live, plan.ends_digest)
+    if live is not None and changes.has_same_content(live, version):
         has_canary = plan.previous is not None and plan.previous.canary is not None  # of a terminated run
-        return Rollout(plan=plan, version=live, is_unchanged=not has_canary)
+        return Rollout(plan=plan, version=live, is_unchanged=not has_canary and live.secrets == version.secrets)
     if live is None or not plan.canary_s:
         return Rollout(plan=plan, version=version)
     return Rollout(plan=plan, version=version, canary=await _plan_canary(plan, live, version, ctx))
@@ -189,7 +197,7 @@ async def shift_canary(rollout: Rollout, ctx: StepContext) -> None:
         alias = catalog[ALIASES][format_key(rollout.version.application, LIVE)]
         if alias.canary != rollout.canary:
             alias = changes.move_alias(catalog, alias.application, LIVE, alias.number, rollout.canary)
-            await STORE.write(ctx.process, changes.put_alias(alias))
+            await STORE.write(ctx.process, changes.put_alias(replace(alias, secrets=rollout.plan.candidate.secrets)))
 
 
 @step(retry=Retry(attempts_max=100, backoff_max_s=5.0), timeout_s=_WATCH_TIMEOUT_S)
@@ -202,7 +210,17 @@ async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) 
     name, release = rollout.version.application, _get_release(await STORE.read(ctx.process), ctx)
     if release.canary_ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
         await race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
-    await _compare(name, started_at_ms, Trial(rollout.plan.canary_s, release.canary_time), ctx)
+    plan, timeout_s = rollout.plan, _find_longest_timeout_s(await STORE.read(ctx.process), name)
+    trial = Trial(plan.canary_s, release.canary_time, timeout_s=timeout_s, allow_untested=plan.allow_untested)
+    await _compare(name, started_at_ms, trial, ctx)
+
+
+def _find_longest_timeout_s(catalog: Catalog, application: str) -> float:
+    """Returns the longest time limit of a call in the two versions of an application's open release."""
+    release = plans.find_open_release(catalog, application)
+    numbers = (release.number, release.previous_number) if release else ()
+    versions = [version for version in changes.list_versions(catalog, application) if version.number in numbers]
+    return max((declaration.timeout_s for version in versions for declaration in version.declarations), default=0.0)
 
 
 async def _compare(application: str, started_at_ms: int, trial: Trial | None, ctx: StepContext) -> None:
@@ -219,27 +237,28 @@ async def _compare(application: str, started_at_ms: int, trial: Trial | None, ct
             await _update(ctx, comparisons=comparisons)
             return
         expected_ms = clocks.now_ms(ctx.process.clock) + round(trial.left_s * 1000)
-        if abs(expected_ms - ends_at_ms) > _END_TOLERANCE_MS:
+        if abs(expected_ms - ends_at_ms) > _END_TOLERANCE_MS and not (ends_at_ms and trial.time.missing):
             ends_at_ms = expected_ms
         await _update(ctx, comparisons=comparisons, canary_time=trial.time, canary_ends_at_ms=ends_at_ms)
 
     verdict = await watch(ctx.process, application, started_at_ms=started_at_ms, trial=trial, on_progress=on_progress)
     await _update(ctx, comparisons=verdict.comparisons)
     if verdict.reason:
-        raise ReleaseError(verdict.reason[:REASON_CHARS_MAX])
+        raise (UntestedError if verdict.is_untested else ReleaseError)(verdict.reason[:REASON_CHARS_MAX])
 
 
 @step(retry=_UNTIL_DONE)
 async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
     """Gives all partitions to the version."""
-    name, number = rollout.version.application, rollout.version.number
+    name, number, secrets = rollout.version.application, rollout.version.number, rollout.plan.candidate.secrets
     async with STORE.lock(ctx.process) as catalog:
         release = replace(_require_not_aborted(catalog, ctx), state=ReleaseState.SHIFTING)
         alias = catalog.get_alias(name, LIVE)
         if alias is not None and number in alias.previous_numbers:
             alias = changes.roll_back_alias(alias, number)
-        elif alias is None or (alias.number, alias.canary) != (number, None):
+        elif alias is None or (alias.number, alias.canary, alias.secrets) != (number, None, secrets):
             alias = changes.move_alias(catalog, name, LIVE, number)
+        alias = replace(alias, secrets=secrets)
         await STORE.write(ctx.process, RELEASES.put(release.id, release), changes.put_alias(alias))
 
 
@@ -253,7 +272,10 @@ async def wait_for_new_workers(rollout: Rollout, ctx: StepContext) -> None:
 
 @step(retry=_UNTIL_DONE)
 async def restore_alias(argument: tuple[Plan, str], ctx: StepContext) -> Version | None:
-    """Restores the alias of before the release. Returns the version that has failed; None if there is nothing to undo."""
+    """Restores the alias of before the release, except for its secrets, whose old values may be revoked.
+
+    Returns the version that has failed; None if there is nothing to undo.
+    """
     plan, reason = argument
     name = plan.release.application
     async with STORE.lock(ctx.process) as catalog:
@@ -266,7 +288,7 @@ async def restore_alias(argument: tuple[Plan, str], ctx: StepContext) -> Version
         if alias is not None and plan.previous is None:
             updates.append(ALIASES.delete(format_key(name, LIVE)))
         elif alias is not None and plan.previous is not None:
-            restored = replace(plan.previous, revision=alias.revision, canary=None)
+            restored = replace(plan.previous, revision=alias.revision, canary=None, secrets=alias.secrets)
             if restored != alias:
                 updates.append(changes.put_alias(replace(restored, revision=alias.revision + 1)))
         await STORE.write(ctx.process, *updates)
@@ -324,7 +346,10 @@ async def _wait_for_workers(application: str, ctx: StepContext, stable_s: float 
     alias = catalog.get_alias(application, LIVE)
     version = catalog.get_version(application, alias.number) if alias else None
     functions = [declaration.name for declaration in version.declarations] if version else []
-    state = readiness.Readiness(functions, alias.revision if alias else 0, clock.monotonic(), stable_s=stable_s)
+    handover_s = 2 * _find_longest_timeout_s(catalog, application)
+    state = readiness.Readiness(
+        functions, alias.revision if alias else 0, clock.monotonic(), stable_s=stable_s, handover_s=handover_s
+    )
     while True:
         statuses = (await STATUS.read(ctx.process))[FUNCTIONS].values()
         state.update([status for status in statuses if status.application == application], clock.monotonic())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime
 
-from sixfold_functions.serverless.model import Release, ReleaseState
+from sixfold_functions.serverless.model import SUCCESSES_MIN, Release, ReleaseState
 
 
 def summarize(release: Release) -> str:
@@ -15,21 +15,32 @@ def summarize(release: Release) -> str:
     canary_end = f" until {ends_at:%H:%M:%S} UTC" if release.canary_ends_at_ms else ""
     if release.canary_time.obstacle:
         canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
+    elif release.canary_time.missing:
+        canary_end = f", and waits for {release.canary_time.missing}"
     redriven = f"; dead letters redriven: {release.redriven}" if release.redriven else ""
-    remark = " again" if release.is_rollback else ""
-    if untested := [comparison.function for comparison in release.comparisons if not comparison.canary.records]:
-        remark += f", but its canary had no events to test {', '.join(untested)}"
-    if release.paused:
-        remark += f"; it has not run the paused {', '.join(release.paused)} (see `sixfold resume`)"
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",
         ReleaseState.CANARY: f"{version} runs as a canary{canary_end}",
         ReleaseState.SHIFTING: f"{version} takes over",
         ReleaseState.ROLLING_BACK: f"rolling back {version}: {release.reason}",
-        ReleaseState.RELEASED: f"{version} is live{remark}",
+        ReleaseState.RELEASED: f"{version} is live{_format_remarks(release)}",
         ReleaseState.REJECTED: f"the {kind} of {name} was rejected: {release.reason}",
         ReleaseState.ROLLED_BACK: f"{version} was rolled back, and {stays}{redriven}. Reason: {release.reason}",
+        ReleaseState.UNTESTED: f"{version} is untested, so {stays}{redriven}. Reason: {release.reason}",
         ReleaseState.UNCHANGED: f"nothing has changed: {version} has this code and these settings",
         ReleaseState.CHECKED: f"the checks of {name} have passed; nothing was released",
     }[release.state]
+
+
+def _format_remarks(release: Release) -> str:
+    remarks = " again" if release.is_rollback else ""
+    if untested := [item.function for item in release.comparisons if item.canary.successes < SUCCESSES_MIN]:
+        remarks += f", but its canary had too few events to test {', '.join(untested)}"
+    if release.changed_settings:
+        remarks += f"; it changes {', '.join(release.changed_settings)}"
+    if release.paused:
+        remarks += f"; it has not run the paused {', '.join(release.paused)} (see `sixfold resume`)"
+    if release.left_out:
+        remarks += f"; left out: {', '.join(release.left_out)}"
+    return remarks

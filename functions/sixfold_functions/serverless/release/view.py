@@ -130,6 +130,8 @@ def format_application(description: Description) -> list[View]:
         },
     )
     views: list[View] = [output.fit(versions, "By", "Code", "Variables")]
+    if secrets := [name for alias in description.aliases for name in alias.secrets.names]:
+        views.append(f"Secrets of all versions: {', '.join(secrets)}")
     if description.functions:
         functions = table(
             description.functions,

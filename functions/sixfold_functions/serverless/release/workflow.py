@@ -11,10 +11,10 @@ from sixfold_events.types.serverless import ReleaseRequested
 from sixfold_functions.serverless.model import ReleaseState
 from sixfold_functions.serverless.release import steps
 from sixfold_functions.serverless.release.plan import WORKFLOW, Plan
-from sixfold_functions.serverless.release.steps import Ending, ReleaseError
+from sixfold_functions.serverless.release.steps import Ending, ReleaseError, UntestedError
 
 
-@workflow(name=WORKFLOW, steps=steps.STEPS, raises=[ReleaseError], start="earliest")
+@workflow(name=WORKFLOW, steps=steps.STEPS, raises=[UntestedError, ReleaseError], start="earliest")
 async def release(request: ReleaseRequested, run: Run) -> None:
     """Checks a version, lets it take over, and returns to the version before if it does worse."""
     plan = msgspec.json.decode(request.plan, type=Plan)
@@ -22,11 +22,12 @@ async def release(request: ReleaseRequested, run: Run) -> None:
         await run.step(steps.admit, plan)
         await run.step(steps.finish, await _roll_out(plan, run))
     except (ReleaseError, StepError, asyncio.CancelledError) as error:
+        state = ReleaseState.UNTESTED if isinstance(error, UntestedError) else ReleaseState.ROLLED_BACK
         reason = _format_reason(error)
         try:
-            await run.step(steps.finish, await _undo(plan, run, reason))
+            await run.step(steps.finish, await _undo(plan, run, state, reason))
         except asyncio.CancelledError:  # a run is cancelled at most once, and an undo must not end halfway
-            await run.step(steps.finish, await _undo(plan, run, reason))
+            await run.step(steps.finish, await _undo(plan, run, state, reason))
 
 
 async def _roll_out(plan: Plan, run: Run) -> Ending:
@@ -45,7 +46,7 @@ async def _roll_out(plan: Plan, run: Run) -> Ending:
     return Ending(ReleaseState.RELEASED)
 
 
-async def _undo(plan: Plan, run: Run, reason: str) -> Ending:
+async def _undo(plan: Plan, run: Run, state: ReleaseState, reason: str) -> Ending:
     failed = await run.step(steps.restore_alias, (plan, reason))
     if failed is None:
         return Ending(ReleaseState.REJECTED, reason)
@@ -55,11 +56,12 @@ async def _undo(plan: Plan, run: Run, reason: str) -> Ending:
     except (ReleaseError, StepError) as error:
         reason = f"{reason}. After the rollback, {_format_reason(error)}"
     try:
-        if not plan.release.is_rollback:  # an earlier version has dead letters from its own time
+        # A version that has run before has dead letters from that time.
+        if not plan.release.is_rollback and failed.number != plan.release.previous_number:
             redriven = await run.step(steps.redrive, failed)
     except StepError as error:
         reason = f"{reason}. Its dead letters were not redriven ({error.error_message}); see `sixfold dlq list`"
-    return Ending(ReleaseState.ROLLED_BACK, reason, redriven)
+    return Ending(state, reason, redriven)
 
 
 def _format_reason(error: BaseException) -> str:

@@ -16,7 +16,7 @@ from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Requ
 from sixfold.resources import open_resources
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.topology import Topology
-from sixfold.worker import settings, topic_monitor
+from sixfold.worker import settings, start_offsets, topic_monitor
 from sixfold.workflows import check as workflow_check
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events.type_registry import TypeRegistry
@@ -124,6 +124,8 @@ class Checks:
 
 
 def _describe(function: AnyFunction) -> FunctionInfo:
+    steps = function.workflow.steps.values() if isinstance(function, WorkflowFunction) and function.is_owner else ()
+    timeout_s = max([function.timeout_s, *(step.timeout_s for step in steps)])
     return FunctionInfo(
         name=function.name,
         position=locate_function(function),
@@ -132,6 +134,8 @@ def _describe(function: AnyFunction) -> FunctionInfo:
         workers_max=function.workers.max,
         dead_letter_topic=function.dead_letter_topic,
         summary=function.summary[:500],
+        timeout_s=min(timeout_s, settings.HANDOVER_MAX_S),
+        latest_topics=start_offsets.list_patterns(function),
     )
 
 

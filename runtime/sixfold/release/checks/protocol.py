@@ -65,6 +65,10 @@ class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
     workers_max: int
     dead_letter_topic: str
     summary: str
+    timeout_s: float
+    """The longest time limit of its handler or its steps."""
+    latest_topics: tuple[str, ...]
+    """With `start="latest"`: its topics and patterns."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,73 @@
+"""Fixes what `start="latest"` means: the ends of the topics at the user's command, and not when a worker joins."""
+
+from __future__ import annotations
+
+import fnmatch
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import msgspec
+
+from sixfold import key_by, topics
+from sixfold.bus.base import LATEST, Bus, TopicPartition
+from sixfold.files import private_files
+from sixfold.functions import AnyFunction
+from sixfold.supervisor import control
+
+StartOffsets = tuple[tuple[TopicPartition, int], ...]
+"""The first offset to read in each partition. A partition that is not named is read from its beginning."""
+
+
+def list_patterns(function: AnyFunction) -> tuple[str, ...]:
+    """Returns the topics and patterns whose existing events `function` skips; none unless it has `start="latest"`."""
+    if function.start.at != LATEST.at:
+        return ()
+    from_beginning = (function.by_key_topic, *function.earliest_topics)
+    return (*(topic for topic in function.topics if topic not in from_beginning), *function.topic_patterns)
+
+
+def is_match(topic: str, patterns: Iterable[str]) -> bool:
+    """Whether one of `patterns` names `topic`."""
+    return any(fnmatch.fnmatchcase(topic, pattern) for pattern in patterns)
+
+
+async def read_ends(bus: Bus, patterns: Collection[str]) -> StartOffsets:
+    """Returns the current ends of the topics that match `patterns`. Raises BusError."""
+    counts = await bus.count_partitions(None if any(map(topics.has_wildcard, patterns)) else sorted(patterns))
+    partitions = [
+        TopicPartition(topic, number)
+        for topic, count in sorted(counts.items())
+        if is_match(topic, patterns)
+        for number in range(count)
+    ]
+    ranges = await bus.written_offsets(partitions) if partitions else {}
+    return tuple((partition, ranges[partition].end) for partition in partitions)
+
+
+async def commit_ends(bus: Bus, group: str, patterns: Collection[str]) -> None:
+    """Makes a group without members start at the current ends. Offsets that it has stay. Raises BusError."""
+    committed = await bus.committed(group)
+    missing = {partition: end for partition, end in await read_ends(bus, patterns) if partition not in committed}
+    if missing and not await bus.list_members(group):
+        await bus.reset_offsets(group, missing)
+
+
+async def save(bus: Bus, data_dir: Path, functions: Iterable[AnyFunction]) -> None:
+    """Stores the current ends for `functions`, before a supervisor starts each in its own process. Raises BusError."""
+    for function in key_by.expand(functions):
+        if patterns := list_patterns(function):
+            path = _get_path(data_dir, function)
+            private_files.make_directory(path.parent)
+            private_files.replace(path, msgspec.msgpack.encode(await read_ends(bus, patterns)))
+
+
+def load(data_dir: Path, function: AnyFunction) -> StartOffsets | None:
+    """Returns what the supervisor has saved for `function`; None if it has saved nothing."""
+    try:
+        return msgspec.msgpack.decode(_get_path(data_dir, function).read_bytes(), type=StartOffsets)
+    except FileNotFoundError:
+        return None
+
+
+def _get_path(data_dir: Path, function: AnyFunction) -> Path:
+    return data_dir / control.DIRECTORY / f"{function.name}.start-offsets"

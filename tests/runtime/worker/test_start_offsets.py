@@ -1,0 +1,36 @@
+"""`start="latest"` is the moment of the user's command, however late the first worker joins."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+
+import pytest
+from tests.runtime.sample_events import ONE, Order
+from tests.support.waiting import eventually
+
+from sixfold import Context, function
+from sixfold.testing import LIMITS, Harness
+from sixfold.worker import runner, start_offsets
+
+
+@pytest.mark.parametrize("is_supervised", [False, True])
+async def test_events_between_the_command_and_the_first_worker_are_handled(*, is_supervised: bool) -> None:
+    handled: list[int] = []
+
+    @function(on=Order, start="latest")
+    async def mail(order: Order, ctx: Context) -> None:
+        handled.append(order.number)
+
+    async with Harness(events=[Order], topics=ONE) as harness:
+        await runner.create_topics(harness.bus, [mail])
+        await harness.publish(Order(number=0))
+        process = dataclasses.replace(harness.process, replace=print if is_supervised else None)
+        run, stopping = runner.FunctionRunner(mail, process, settings=LIMITS), asyncio.Event()
+        await (start_offsets.save(harness.bus, process.data_dir, [mail]) if is_supervised else run.fix_start())
+        await harness.publish(Order(number=1))
+        running = asyncio.create_task(run.run(stopping))
+        await eventually(lambda: handled, "the event is handled")
+        stopping.set()
+        await running
+    assert handled == [1]
