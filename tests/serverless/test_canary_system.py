@@ -169,6 +169,7 @@ async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.integrity
 async def test_a_rollback_lets_a_call_end_that_outlasts_the_stop_timeout(host: Host, names: naming.Names) -> None:
     bus, function = host.process.require_bus(), names("count")

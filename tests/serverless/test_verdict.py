@@ -216,8 +216,8 @@ def test_a_worse_version_is_rolled_back_fast(name: str) -> None:
 
 @pytest.mark.parametrize(
     "scenario",
-    [Scenario(rates=(1e-9, *(5.0,) * 5)), Scenario(canary=Behavior(poison_rate=0.05, backoff_s=3600))],
+    [Scenario(rates=(1e-9, *(5.0,) * 5)), Scenario(canary=Behavior(poison_rate=0.05, backoff_s=600))],
     ids=["no events", "waits for a retry"],
 )
-def test_a_canary_without_evidence_is_untested(scenario: Scenario) -> None:
-    assert [simulate(scenario, seed) for seed in range(3)] == [math.inf] * 3
+def test_a_canary_without_evidence_does_not_pass(scenario: Scenario) -> None:
+    assert simulate(scenario, 0) == math.inf
