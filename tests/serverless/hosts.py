@@ -18,6 +18,7 @@ import msgspec
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
+from sixfold.bus.acls import Acl
 from sixfold.process import Process
 from sixfold_events.types.serverless import ServerlessCatalogChanged, ServerlessStatusChanged
 from sixfold_functions.serverless import changes
@@ -34,6 +35,7 @@ from sixfold_functions.serverless.model import (
 )
 
 ROOT = Path(__file__).parents[2]
+EVERYTHING = (Acl("topic", "*", ("Read", "Write", "Describe", "Create")), Acl("group", "*", ("Read", "Describe")))
 
 
 def rename_topics(suffix: str, assign: Callable[[Any, str, Any], None] = setattr) -> None:
@@ -105,6 +107,7 @@ class Host:
             code=await store_code(self.process, owner.id, data.getvalue(), "app.py"),
             configuration=configuration or Configuration(),
             declarations=tuple(declarations),
+            acls=EVERYTHING,
             created_at_ms=now_ms,
         )
         publication = changes.publish_version(owner, draft)

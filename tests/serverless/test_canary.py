@@ -15,7 +15,7 @@ from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.telemetry.metrics import STUCK_RUNS
-from sixfold.worker.dead_letters import create_placeholder, to_dead_letter
+from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.worker.settings import WorkerSettings
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary import trial
@@ -119,6 +119,9 @@ async def test_only_the_dead_letters_of_the_version_are_redriven_and_only_once(
     stable, failed = create_version(1, function), create_version(2, function)
     letters = [(failed, b"first"), (stable, b"old"), (failed, b"second")]
     await bus.publish([create_letter(function, version, value) for version, value in letters])
+    forged = create_letter(function, failed)  # names a record of a topic that the version may not read
+    await bus.publish([NewRecord(function.topics[0], b"secret", partition=0, timestamp_ms=0)])
+    await bus.publish([NewRecord(forged.topic, b"", forged.key, [*forged.headers, (MISSING, b"too large")])])
     assert [await redrive(process, failed) for _ in range(2)] == [2, 2]
     assert await read_values(bus, f"{function.name}.retry") == [b"first", b"second"]
 

@@ -31,6 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 KEYS = [f"key-{number}" for number in range(24)]
 FAIL = 'raise PermanentError("a defect")'
+FORGE = "import sixfold.bus; await ctx.process.bus.publish([sixfold.bus.NewRecord('iam.directory', None, b'user/ann')])"
 PIPELINE = """\
 version: 1
 {role}
@@ -144,6 +145,22 @@ def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_
         eventually_sync(lambda: http.get(path).json()["finished_at_ms"], "the release ends")
         assert "it does not start" in http.get(path).json()["reason"]
         assert (http.get("/ann").status_code, http.get(url).json()) == (404, [])
+
+        def release(source: str) -> Any:
+            project.file.write_text(source)
+            archive = base64.b64encode(client.pack(project.file).data).decode()
+            path = f"/ann/releases/{http.post('/ann/releases', json={**body, 'archive': archive}).json()['id']}"
+            eventually_sync(lambda: http.get(path).json()["finished_at_ms"], "the release ends")
+            return http.get(path).json()
+
+        declared = systems.format_app("ann", "one").replace("ann.counted", "iam.counted")
+        assert "kafka-cluster:WriteData on resource: arn:aws:kafka:" in release(declared)["reason"]
+        project.release()  # the operator may
+        assert release(systems.format_app("ann", "two", FORGE))["state"] == "released"
+        assert http.post("/ann/rollback", json={"force": True}).status_code == 403
+    project.add("key")
+    denial = "not authorized for Describe on the topic 'iam.directory'"
+    eventually_sync(lambda: denial in sixfold.run("dlq", "list", "ann-count", "--json").stdout, "the handler is denied")
     assert {code for _, code in read_audit(sixfold, "bob")} == {"AccessDeniedException"}
 
 

@@ -75,7 +75,7 @@ __all__ = [
 ]
 
 RELEASE_MODULE = "sixfold:ReleaseModule"
-"""A module can write to every topic, also to IAM's. So Lambda's actions alone must not allow its release."""
+"""A module can declare the topics of each application. So Lambda's actions alone must not allow its release."""
 _POLL_INTERVAL_S = 0.1
 
 
@@ -170,9 +170,17 @@ async def start_configuration(call: iam.ApiCall, name: str, options: Options) ->
             raise errors.UsageError("expected a memory limit, a role, a variable or a secret, and no entry point")
         release = _create_release(call, name, previous)
         draft = replace(
-            live, id=uuid.uuid4().hex, number=LATEST, created_at_ms=release.started_at_ms, created_by=release.started_by
+            live,
+            id=uuid.uuid4().hex,
+            number=LATEST,
+            declarations=(),  # the code may compute them from its variables
+            acls=(),
+            created_at_ms=release.started_at_ms,
+            created_by=release.started_by,
         )
-        plan = await _apply_options(call, Plan(release=release, candidate=draft, previous=previous), live, options)
+        ends_digest = await latest.store_ends(call.process, live.application_id)
+        plan = Plan(release=release, candidate=draft, previous=previous, ends_digest=ends_digest)
+        plan = await _apply_options(call, plan, live, options)
         if plan.canary_s and plan.candidate.secrets != live.secrets and changes.has_same_content(live, plan.candidate):
             raise errors.UsageError("a secret changes for all versions at once, so it cannot have a canary; omit that")
         return await _start(call, plan)
@@ -367,7 +375,11 @@ async def wait(process: Process, release_id: str) -> Release:
 
 async def _start(call: iam.ApiCall, plan: Plan) -> Release:
     """Starts the workflow. If this process dies between the two writes, the workflow stores the first state."""
+    from sixfold_functions.serverless.isolation import permissions  # slow
+
     process, release = call.process, plan.release
+    await permissions.authorize(call, plan.candidate, plan.previous)  # a draft gets its ACLs in its checks
+    plan = replace(plan, caller=call.caller)
     async with STORE.lock(process) as catalog:
         if release.id in catalog[RELEASES]:
             return catalog[RELEASES][release.id]

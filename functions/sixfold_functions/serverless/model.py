@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from sixfold.bus.acls import Acl
 from sixfold.worker.load import Idle
 from sixfold.worker.start_offsets import StartOffsets
 
@@ -114,6 +115,8 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     configuration: Configuration
     declarations: tuple[Declaration, ...] = ()
     """Empty for a handler of Lambda, which gets its topics from event source mappings."""
+    acls: tuple[Acl, ...] = ()
+    """What its processes may do on the embedded log."""
     description: str = ""
     created_at_ms: int
     created_by: str = ""

@@ -39,7 +39,7 @@ from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
 from sixfold.context import BatchContext, list_failed_indexes
 from sixfold.files.lock import FileLock
 from sixfold.functions import Batch, Retry
-from sixfold.gateway.aws.account import ACCOUNT, REGION
+from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -500,7 +500,7 @@ async def create_event_source_mapping(request: Request) -> Result:
     function = _get_target(request, reference)
     await _authorize_topics(request, parameters.get("Topics", ()))
     if group := parameters.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId"):
-        await request.authorize(_format_kafka_arn("group", group), action="kafka-cluster:AlterGroup")
+        await request.authorize(format_kafka_arn("group", group), action="kafka-cluster:AlterGroup")
     mapping = create_mapping(
         parameters,
         uuid=str(uuid.uuid4()),
@@ -625,13 +625,9 @@ async def _authorize_topics(request: Request, sources: Sequence[str]) -> None:
     A mapping uses the system's connection to the bus, so without this check it could read and write any topic.
     """
     for topic in sources:
-        await request.authorize(_format_kafka_arn("topic", topic), action="kafka-cluster:ReadData")
+        await request.authorize(format_kafka_arn("topic", topic), action="kafka-cluster:ReadData")
     if destination := _parse_destination(request.parameters.get("DestinationConfig", {})):
-        await request.authorize(_format_kafka_arn("topic", destination), action="kafka-cluster:WriteData")
-
-
-def _format_kafka_arn(kind: str, name: str) -> str:
-    return f"arn:aws:kafka:{REGION}:{ACCOUNT}:{kind}/{name}"
+        await request.authorize(format_kafka_arn("topic", destination), action="kafka-cluster:WriteData")
 
 
 def _get_target(request: Request, reference: Reference) -> FunctionResource:

@@ -41,8 +41,11 @@ from sixfold.bus.base import (
 from sixfold.files import system_file
 
 if TYPE_CHECKING:
+    from sixfold.bus.acls import AccessList
     from sixfold.bus.kafka.bus import KafkaBus
 
+TOKEN_VARIABLE = "SIXFOLD_BUS_TOKEN"  # noqa: S105 (a name)
+"""Token that limits a process to its ACLs on the embedded log. Sixfold sets it for released functions."""
 _PACKAGE = "sixfold.bus"
 
 
@@ -53,7 +56,8 @@ def open_bus(
 
     The URL `embedded:` is the log in `data_dir`; `kafka://host:port[,host:port…]` is a Kafka cluster. Other URLs raise
     UsageError. Authentication for a secured cluster is read from `SIXFOLD_KAFKA_…` and `kafka.toml` in `data_dir`.
-    `embedded:PATH.sock` connects to the owner of a log at that socket, and never opens the log itself.
+    `embedded:PATH.sock` connects to the owner of a log at that socket, with the token in `SIXFOLD_BUS_TOKEN`, and never
+    opens the log itself.
     The defaults of `url` and `data_dir` are those of the command line; see `system_file.locate`.
 
     Set `threaded` in processes that run user handlers. The Kafka client then gets its own thread, which continues while
@@ -67,7 +71,8 @@ def open_bus(
         from sixfold.bus.embedded.bus import EmbeddedBus
 
         owner_socket = Path(rest) if rest.endswith(".sock") else None
-        return EmbeddedBus(data_dir / "bus", clock=clock, settings=Settings(owner_socket=owner_socket))
+        token = os.environ.get(TOKEN_VARIABLE, "")
+        return EmbeddedBus(data_dir / "bus", clock=clock, settings=Settings(owner_socket=owner_socket, token=token))
     if url == system_file.NO_BUS_URL:
         raise errors.UsageError(
             "expected a bus in a Kubernetes pod, found none; set SIXFOLD_BUS to kafka://HOST:PORT, or to embedded: "
@@ -187,11 +192,21 @@ def log_has_owner(data_dir: Path) -> bool:
         return probe.connect_ex(str(embedded.get_socket_path(data_dir / "bus"))) == 0
 
 
-def get_owner_socket(url: str, data_dir: Path) -> Path | None:
-    """Returns the socket of the embedded log, whose directory has nothing else. None if `url` is another bus."""
+def get_token_socket(url: str, data_dir: Path) -> Path | None:
+    """Returns the embedded log's socket that requires a token. Its directory has nothing else. None for another bus."""
     from sixfold.bus import embedded
 
-    return embedded.get_socket_path(data_dir / "bus") if url.startswith("embedded:") else None
+    return embedded.get_socket_path(data_dir / "bus", embedded.TOKEN_SOCKET) if url.startswith("embedded:") else None
+
+
+def issue_token(data_dir: Path, access: AccessList, file: Path) -> str:
+    """Returns a token for `get_token_socket` that allows `access`. Raises OSError.
+
+    It is valid while `file` exists. This call creates the file, which the token's holder must not be able to change.
+    """
+    from sixfold.bus.embedded import authorizer
+
+    return authorizer.issue_token(data_dir / "bus", access, file)
 
 
 def read_variables(url: str, data_dir: Path) -> dict[str, str]:

@@ -30,6 +30,13 @@ async def count(order: OrderPlaced, ctx: Context) -> None: ...
 @workflow()
 async def fulfil(order: OrderPlaced, run: Run) -> None: ...
 """
+CREATE_TOPIC = """
+from sixfold.bus import TopicSpec, open_bus
+async def create():
+    async with open_bus() as bus:
+        await bus.create_topics([TopicSpec(name="count.dlq")])
+asyncio.run(create())
+"""
 
 
 def build_app(*, prelude: str = "", resource: str = "1", name: str = "count", field: str = "customer: str") -> str:
@@ -58,7 +65,7 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
     checked = await checks.check(process, candidate, None, on_result)
     assert get_problems(checked) == {}
     assert [result.name for result in results] == [
-        *("dependencies", "code", "names", "resources", "schemas", "topics", "functions", "workflows")
+        *("dependencies", "code", "names", "permissions", "resources", "schemas", "topics", "functions", "workflows")
     ]
     assert results[0].detail == "1 package from requirements.txt"
     declarations = {declaration.name: declaration for declaration in checked.version.declarations}
@@ -73,15 +80,19 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
     await catalog.STORE.write(process, *changes.publish_version(application, checked.version).changes)
     alias = changes.move_alias(await catalog.STORE.read(process), "shop", LIVE, 1)
     await catalog.STORE.write(process, changes.put_alias(alias))
-    source = build_app(name="pipeline.advance", resource="os.environ['URL']").replace(
-        "@workflow()", "@workflow(emits=[OrderPlaced])"
-    )
-    source = source.replace("customer: str", "customer: int")
+    source = build_app(name="pipeline.advance")
     problems = get_problems(
         await checks.check(process, await store_version(process, {"app.py": source}, application="b"), None)
     )
     assert "Sixfold has a function pipeline.advance; rename yours with name= (app.py:12)" in problems["names"]
     assert "the application shop has a function fulfil; rename yours with name= (app.py:15)" in problems["names"]
+    assert list(problems) == ["names"], "the code must not read the tables of these functions"
+
+    source = build_app(name="other", resource="os.environ['URL']", field="customer: int")
+    source = source.replace("@workflow()", "@workflow(name='ship', emits=[OrderPlaced])")
+    problems = get_problems(
+        await checks.check(process, await store_version(process, {"app.py": source}, application="b"), None)
+    )
     assert problems["resources"] == "cannot open the resource open_database: KeyError: 'URL' (app.py:10)"
     assert "the application shop cannot read the new events: customer is long" in problems["schemas"]
 
@@ -91,6 +102,7 @@ async def test_good_code_gets_its_declarations_and_keeps_other_applications_out(
     [
         ({"requirements.txt": "--no-index\nabsent"}, "dependencies", "absent was not found"),
         ({"app.py": build_app(prelude="import pytest")}, "code", r"No module named 'pytest' \(app.py:4\); released"),
+        ({"app.py": build_app(prelude=CREATE_TOPIC)}, "code", "not authorized to change the bus during the checks"),
         ({"app.py": ""}, "code", "app.py: contains no function"),
         ({"app.py": build_app(resource="os._exit(3)")}, "resources", "the process has ended with exit code 3"),
         (

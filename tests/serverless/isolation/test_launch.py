@@ -6,17 +6,20 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from tests.functions.kms.local_system import System
-from tests.serverless.isolation.launches import create_version, open_system, start_probe
+from tests.integration.test_kafka_acls import add_acls
+from tests.serverless.isolation.launches import ID, NAME, create_version, open_system, start_probe
 from tests.support import secured
 from tests.support.waiting import eventually
 
 from sixfold import bus as buses
+from sixfold.bus.acls import Acl
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions import sandbox
 from sixfold_functions.schema_registry.capability import capability as registry_capability
-from sixfold_functions.serverless.isolation import client_settings, launch
+from sixfold_functions.serverless.isolation import client_settings, launch, variables
 
 pytestmark = pytest.mark.slow
 
@@ -24,6 +27,8 @@ CONNECT = """
     from sixfold.bus import NewRecord, TopicSpec, open_bus
     bus = await open_bus().__aenter__()
 """
+FORGE = "await bus.publish([NewRecord(topic='iam.directory', key=b'role/x', value=None)]); result = 'stored'"
+ACLS = (Acl("topic", "t", ("Create", "Describe")),)
 
 
 def create_process(data_dir: Path, bus_url: str = "embedded:") -> Process:
@@ -59,11 +64,16 @@ async def test_a_version_sees_its_own_files_and_no_others(system: System, monkey
 
 
 @pytest.mark.needs("bwrap")
-async def test_a_module_reaches_every_topic_and_a_handler_of_lambda_none(system: System) -> None:
-    async with start_probe(system.process, await create_version(system.process)) as probe:
+async def test_a_module_reaches_only_its_topics_and_a_handler_of_lambda_none(system: System) -> None:
+    async with start_probe(system.process, replace(await create_version(system.process), acls=ACLS)) as probe:
         await probe.run(CONNECT)
-        forge = "await bus.publish([NewRecord(topic='iam.directory', key=b'role/x', value=None)]); result = 'stored'"
-        assert await probe.run(forge) == "stored"
+        assert await probe.run("await bus.create_topics([TopicSpec(name='t')]); result = [*await bus.topics()]") == [
+            "t"
+        ]
+        assert "not authorized for Describe on the topic 'iam.directory'" in await probe.run(FORGE)
+        await probe.run("import os; del os.environ['SIXFOLD_BUS_TOKEN']")
+        await probe.run(CONNECT)
+        assert "expected the token" in await probe.run(FORGE)
     async with start_probe(system.process, await create_version(system.process, runtime="python3.11")) as probe:
         assert (
             await probe.run("import glob; result = glob.glob('/run/*') + glob.glob('/tmp/**/*.sock', recursive=True)")
@@ -80,7 +90,7 @@ async def test_numerical_libraries_are_limited_to_one_thread(system: System) -> 
 async def test_a_version_follows_the_owner_of_the_log_and_never_becomes_it(tmp_path: Path, name: str) -> None:
     process = create_process(tmp_path / name)
     owner = await buses.open_bus("embedded:", data_dir=process.data_dir).__aenter__()
-    async with start_probe(process, await create_version(process)) as probe:
+    async with start_probe(process, replace(await create_version(process), acls=ACLS)) as probe:
         await probe.run(CONNECT)
         await owner.__aexit__(None, None, None)
         request = asyncio.create_task(
@@ -89,6 +99,7 @@ async def test_a_version_follows_the_owner_of_the_log_and_never_becomes_it(tmp_p
         async with buses.open_bus("embedded:", data_dir=process.data_dir) as next_owner:
             assert await request is False
             assert set(await next_owner.topics()) == {"t"}
+            assert "not authorized" in await probe.run(FORGE)
         assert not (probe.launch.data_dir / "bus").exists()
 
 
@@ -128,8 +139,8 @@ async def test_the_credential_for_the_gateways_registry_opens_nothing_else(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("java")
-async def test_a_version_logs_in_to_kafka_with_the_systems_current_settings(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_a_version_logs_in_to_kafka_with_the_systems_current_settings_or_as_its_own_user(
+    system: System, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_settings, "REFRESH_S", 0.05)
     with secured.secured() as broker:
@@ -147,3 +158,21 @@ async def test_a_version_logs_in_to_kafka_with_the_systems_current_settings(
             assert "t" in await probe.run(
                 "await bus.create_topics([TopicSpec(name='t')]); result = [*await bus.topics()]"
             )
+            await probe.run("await bus.create_topics([TopicSpec(name='iam.directory')])")
+            assert await probe.run(FORGE) == "stored"
+
+        grant = {"resource": "topic", "name": "t", "pattern": "literal", "operations": ["Write", "Describe"]}
+        await add_acls(broker, [{**grant, "principal": f"User:{secured.USER}"}])
+        credentials = {"SIXFOLD_KAFKA_USER": secured.USER, "SIXFOLD_KAFKA_PASSWORD": secured.USER_PASSWORD}
+        encrypted = await variables.encrypt_variables(system.process, ID, credentials, application=NAME)
+        version = await create_version(process, encrypted_variables=encrypted)
+        # KMS runs on the embedded log of `system`, so that the test needs no second system on Kafka.
+        decrypt = variables.decrypt_variables
+        monkeypatch.setattr(variables, "decrypt_variables", lambda _, version: decrypt(system.process, version))
+        async with start_probe(process, version) as probe:
+            assert await probe.run(CONNECT) is None
+            assert await probe.run("await bus.publish([NewRecord('t', b'')])") is None
+            assert "TOPIC_AUTHORIZATION_FAILED" in await probe.run(FORGE)
+            files = [path for path in (tmp_path / launch.LAUNCHES).rglob("*") if path.is_file()]
+            assert not any(secured.ROOT_PASSWORD.encode() in path.read_bytes() for path in files)
+            assert secured.ROOT not in str(probe.launch.environment)

@@ -1,7 +1,8 @@
 """The checks before a release. They change nothing on the bus or in the catalog.
 
 Those that need the code run in its sandbox (`sixfold.release.checks`). The code can forge their reports, so nothing
-that protects other applications is decided there.
+that protects other applications is decided there. A new version is imported twice: without access to the bus, to learn
+what it declares, and after the checks `names` and `permissions` with read access to that.
 """
 
 from __future__ import annotations
@@ -10,21 +11,26 @@ import asyncio
 import contextlib
 import re
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from sixfold import errors
+from sixfold.bus.acls import AccessList
+from sixfold.bus.base import BusUnavailableError
 from sixfold.catalog import load_catalog
+from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.release.checks import protocol
-from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Request
+from sixfold.release.checks.protocol import Manifest, Report, Request
 from sixfold.telemetry import logs
 from sixfold_functions import sandbox
+from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build import commands, installation
 from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.isolation import permissions
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.isolation.memory import MemoryLimit
 from sixfold_functions.serverless.model import LIVE, CheckResult, Declaration, Version
@@ -44,7 +50,7 @@ class Checked(NamedTuple):
     """The outcome of the checks."""
 
     version: Version
-    """If all have passed, it has its lock, its manifest and its declarations."""
+    """If all have passed, it has its lock, its manifest, its declarations and its ACLs."""
     results: tuple[CheckResult, ...]
     """Checks that could not run after a failure are missing."""
 
@@ -54,11 +60,17 @@ class Checked(NamedTuple):
 
 
 async def check(
-    process: Process, candidate: Version, live: Version | None, on_result: OnResult | None = None
+    process: Process,
+    candidate: Version,
+    live: Version | None,
+    on_result: OnResult | None = None,
+    *,
+    call: iam.ApiCall | None = None,
 ) -> Checked:
-    """Checks whether `candidate` can replace `live`. A version that was checked before keeps its lock.
+    """Checks whether `candidate` can replace `live`. A version that was checked before keeps its lock and its ACLs.
 
-    A failed check is a result. Raises only errors after which the call can be repeated, such as BusError and OSError.
+    `call` needs the permissions for what the code declares; None is the system itself. A failed check is a result.
+    Raises only errors after which the checks can be repeated, such as BusError and OSError.
     """
     results: list[CheckResult] = []
 
@@ -69,39 +81,74 @@ async def check(
             await on_result(results[-1])
 
     stage = "dependencies"
+    is_new = not candidate.declarations
     try:
         detail = "as locked"
-        if not candidate.declarations:
+        if not candidate.code.manifest_digest and is_new:
             candidate, detail = await installation.lock_dependencies(process, candidate, live)
         await installation.install(process, candidate)
         await add(stage, detail=detail)
         stage = "code"
-        reports = await _run_in_sandbox(process, candidate, live)
-        if reports[0].needs_services:  # for encrypted fields, which only the import shows
-            candidate, _ = await installation.lock_dependencies(process, candidate, live, ["services"])
-            reports = await _run_in_sandbox(process, candidate, live)
+        positions: dict[str, str] = {}
+        version = candidate
+        if is_new:
+            candidate, code = await _import(process, candidate, live)
+            await add(stage, code.problems, code.detail)
+            if code.problems:
+                return Checked(candidate, tuple(results))
+            stage = "permissions"
+            positions = {function.name: function.position for function in code.functions}
+            version = await _declare(process, candidate, code)
+        await add("names", await _check_names(process, version, positions))
+        await add("permissions", await _check_permissions(call, version))
+        if any(result.problems for result in results):  # the code must not read what it has declared
+            return Checked(candidate, tuple(results))
+        stage = "code"
+        reports = await _run_in_sandbox(process, version, live)
+    except (BusUnavailableError, errors.TemporaryError):
+        raise
     except errors.SixfoldError as error:
         errors.raise_if_transient(error)
         await add(stage, [str(error)])
         return Checked(candidate, tuple(results))
 
-    code = reports[0]
     for name, report in zip(protocol.NAMES, reports, strict=False):
-        await add(name, report.problems, report.detail)
-        if report is code and not code.problems:
-            await add("names", await _check_names(process, candidate, code.functions))
+        if name != "code" or report.problems or not is_new:
+            await add(name, report.problems, report.detail)
     if any(result.problems for result in results):
         return Checked(candidate, tuple(results))
-    digest = await process.objects.put(build_owner(candidate.application_id), msgspec.json.encode(code.manifest))
-    version = msgspec.structs.replace(
-        candidate,
-        code=msgspec.structs.replace(candidate.code, manifest_digest=digest),
-        declarations=tuple(msgspec.convert(info, Declaration, from_attributes=True) for info in code.functions),
-    )
+    digest = await process.objects.put(build_owner(candidate.application_id), msgspec.json.encode(reports[0].manifest))
+    version = msgspec.structs.replace(version, code=msgspec.structs.replace(version.code, manifest_digest=digest))
     return Checked(version, tuple(results))
 
 
-async def _build_request(process: Process, candidate: Version, live: Version | None) -> Request:
+async def _import(process: Process, candidate: Version, live: Version | None) -> tuple[Version, Report]:
+    """Runs only the check `code`, without any ACL. Returns the candidate with its final lock, and the report."""
+    [code] = await _run_in_sandbox(process, candidate, live, is_import_only=True)
+    if code.needs_services:  # for encrypted fields, which only the import shows
+        candidate, _ = await installation.lock_dependencies(process, candidate, live, ["services"])
+        [code] = await _run_in_sandbox(process, candidate, live, is_import_only=True)
+    return candidate, code
+
+
+async def _declare(process: Process, candidate: Version, code: Report) -> Version:
+    declarations = tuple(msgspec.convert(info, Declaration, from_attributes=True) for info in code.functions)
+    acls = await permissions.resolve_acls(process, code.acls, declarations)
+    return msgspec.structs.replace(candidate, declarations=declarations, acls=acls)
+
+
+async def _check_permissions(call: iam.ApiCall | None, version: Version) -> list[str]:
+    try:
+        if call is not None:
+            await permissions.authorize(call, version)
+    except AwsError as error:
+        if error.code != "AccessDeniedException":
+            raise errors.TemporaryError(error.message) from error
+        return [f"{error.message}. The code declares it; allow that in a policy, or use another name"]
+    return []
+
+
+async def _build_request(process: Process, candidate: Version, live: Version | None, is_import_only: bool) -> Request:
     entries = await catalog.STORE.read(process)
     aliases = [alias for alias in entries[catalog.ALIASES].values() if alias.name == LIVE]
     others = [
@@ -116,6 +163,7 @@ async def _build_request(process: Process, candidate: Version, live: Version | N
         others=[(other.application, await _read_manifest(process, other)) for other in others if other],
         import_timeout_s=IMPORT_TIMEOUT_S,
         timeout_s=TIMEOUT_S,
+        is_import_only=is_import_only,
     )
 
 
@@ -126,11 +174,15 @@ async def _read_manifest(process: Process, version: Version | None) -> Manifest:
     return msgspec.json.decode(data, type=Manifest)
 
 
-async def _run_in_sandbox(process: Process, version: Version, live: Version | None) -> list[Report]:
+async def _run_in_sandbox(
+    process: Process, version: Version, live: Version | None, *, is_import_only: bool = False
+) -> list[Report]:
     """Returns the reports in the order of `protocol.NAMES`. If there are fewer, the last one has a problem."""
     installed = await installation.install(process, version)
-    request = await _build_request(process, version, live)
-    async with open_launch(process, version, installed, is_temporary=True) as launch:
+    request = await _build_request(process, version, live, is_import_only)
+    count = 1 if is_import_only else len(protocol.NAMES)
+    access = AccessList(is_read_only=True) if is_import_only else permissions.build_check_access(version, live)
+    async with open_launch(process, version, installed, is_temporary=True, access=access) as launch:
         limit = MemoryLimit(process.clock, version.configuration.memory_mb)
         with (
             tempfile.TemporaryFile() as request_file,
@@ -144,7 +196,7 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
                 directory=launch.directory,
                 environment=launch.environment,
                 # For code that keeps the process from enforcing its own limits.
-                timeout_s=2 * request.import_timeout_s + (len(protocol.NAMES) - 1) * request.timeout_s,
+                timeout_s=2 * request.import_timeout_s + (count - 1) * request.timeout_s,
                 stdin=request_file,
                 pass_fds=[report_file.fileno()],
                 on_start=limit.watch,
@@ -155,9 +207,9 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
     lines = data.replace(msgspec.json.encode(code_prefix)[1:-1], b"").splitlines()
     reports = []
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
-        for line in lines[: len(protocol.NAMES)]:
+        for line in lines[:count]:
             reports.append(msgspec.json.decode(line, type=Report))
-    if len(reports) < len(protocol.NAMES) and not (reports and reports[-1].problems):
+    if len(reports) < count and not (reports and reports[-1].problems):
         code = outcome.exit_code
         ending = "its time limit" if code is None else sandbox.describe_exit(code, sandboxed=launch.is_sandboxed)
         output = logs.hide_secrets(outcome.output.replace(code_prefix, ""), launch.environment)[-1000:]
@@ -169,8 +221,9 @@ async def _run_in_sandbox(process: Process, version: Version, live: Version | No
     ]
 
 
-async def _check_names(process: Process, version: Version, functions: Sequence[FunctionInfo]) -> list[str]:
+async def _check_names(process: Process, version: Version, positions: Mapping[str, str]) -> list[str]:
     """Returns a problem for each function that would share its consumer group with another one."""
+    functions = version.declarations
     if not 0 < len(functions) <= FUNCTIONS_MAX:
         return [f"expected 1 to {FUNCTIONS_MAX} functions, found {len(functions)}; split the application"]
     entries = await catalog.STORE.read(process)
@@ -185,7 +238,7 @@ async def _check_names(process: Process, version: Version, functions: Sequence[F
     owners |= dict.fromkeys(await asyncio.to_thread(_list_built_in_names), "Sixfold")
     problems = []
     for function in functions:
-        position = f" ({function.position})" if function.position else ""
+        position = f" ({positions[function.name]})" if positions.get(function.name) else ""
         if not _NAME.fullmatch(function.name):
             problems.append(f"{function.name!r} is not a valid name of a function{position}")
         elif function.name in owners:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from pathlib import Path
 
 import structlog
@@ -22,19 +22,34 @@ from sixfold.schema_registry.client import EMBEDDED_PATH
 from sixfold.tls import trust
 
 REFRESH_S = 10.0
+KAFKA_CREDENTIALS = frozenset(
+    f"SIXFOLD_KAFKA_{name}"
+    for name in ("USER", "PASSWORD", "MECHANISM", "TOKEN_URL", "CLIENT_ID", "CLIENT_SECRET", "SCOPE")
+)
+"""The variables with which an application logs in as its own Kafka user."""
+_WITHOUT_CREDENTIALS = ("SIXFOLD_KAFKA_TLS", "SIXFOLD_KAFKA_CA_FILE", "SIXFOLD_KAFKA_COMPRESSION", "SIXFOLD_ZONE")
+"""The only settings for Kafka that such an application gets from the system."""
 _SECRETS = ("_PASSWORD", "_SECRET", "_TOKEN")
 """Endings of the variables that have a second form, which ends with `_FILE`."""
 _log = structlog.get_logger(__name__)
 
 
+def has_own_kafka_user(variable_names: Collection[str]) -> bool:
+    """Returns whether a version with these variables gets none of the system's credentials for Kafka."""
+    return not KAFKA_CREDENTIALS.isdisjoint(variable_names)
+
+
 @contextlib.asynccontextmanager
-async def serve_settings(process: Process, directory: Path) -> AsyncIterator[dict[str, str]]:
+async def serve_settings(
+    process: Process, directory: Path, variable_names: Collection[str]
+) -> AsyncIterator[dict[str, str]]:
     """Yields the environment variables, and keeps their files in `directory` current. Raises SixfoldError."""
-    environment = await asyncio.to_thread(_copy_settings, process, directory)
+    has_own_user = has_own_kafka_user(variable_names)
+    environment = await asyncio.to_thread(_copy_settings, process, directory, has_own_user)
     if not any(name.endswith("_FILE") for name in environment):
         yield environment
         return
-    refresh_task = asyncio.create_task(_refresh(process, directory))
+    refresh_task = asyncio.create_task(_refresh(process, directory, has_own_user))
     try:
         yield environment
     finally:
@@ -42,17 +57,19 @@ async def serve_settings(process: Process, directory: Path) -> AsyncIterator[dic
         await asyncio.gather(refresh_task, return_exceptions=True)
 
 
-async def _refresh(process: Process, directory: Path) -> None:
+async def _refresh(process: Process, directory: Path, has_own_user: bool) -> None:
     while True:
         await process.clock.sleep(REFRESH_S)
         try:
-            _copy_settings(process, directory)
+            _copy_settings(process, directory, has_own_user)
         except errors.SixfoldError as error:
             _log.warning("a released function keeps its old settings", action="serverless.settings", reason=str(error))
 
 
-def _copy_settings(process: Process, directory: Path) -> dict[str, str]:
+def _copy_settings(process: Process, directory: Path, has_own_user: bool) -> dict[str, str]:
     settings = bus.read_variables(process.bus_url, process.data_dir)
+    if has_own_user:
+        settings = {name: value for name, value in settings.items() if name in _WITHOUT_CREDENTIALS}
     settings |= {registry_settings.PREFIX + name: value for name, value in _read_registry(process.data_dir).items()}
     environment = {}
     for name, value in settings.items():

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sixfold import bus, platform
+from sixfold.bus.acls import AccessList
 from sixfold.files import private_files, system_file
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.gateway.aws import account
@@ -72,12 +73,18 @@ class Launch:
 
 @contextlib.asynccontextmanager
 async def open_launch(
-    process: Process, version: Version, installation: Installation, *, is_temporary: bool = False
+    process: Process,
+    version: Version,
+    installation: Installation,
+    *,
+    is_temporary: bool = False,
+    access: AccessList | None = None,
 ) -> AsyncIterator[Launch]:
     """Prepares the start of a version, and keeps its credentials current. End its processes before leaving the block.
 
-    With `is_temporary`, the data directory is empty, and is deleted afterwards. Raises SixfoldError, whose message is
-    for the user, if the role, the variables or the settings of the bus cannot be used. Raises OSError.
+    With `is_temporary`, the data directory is empty, and is deleted afterwards. `access` replaces the version's ACLs.
+    Raises SixfoldError, whose message is for the user, if the role, the variables or the settings of the bus cannot be
+    used. Raises OSError.
     """
     platform.require_procfs("a released function")  # otherwise its memory limit would not hold
     system_dir = process.data_dir.resolve()
@@ -92,7 +99,7 @@ async def open_launch(
             private_files.make_directory(path)
 
         bus_url = process.bus_url if has_bus else system_file.NO_BUS_URL
-        owner_socket = bus.get_owner_socket(bus_url, process.data_dir)
+        owner_socket = bus.get_token_socket(bus_url, process.data_dir)
         wrapper = await asyncio.to_thread(
             sandbox.build_wrapper,
             system_dir,
@@ -113,10 +120,15 @@ async def open_launch(
         environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
         environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
+        if owner_socket:
+            access = access or AccessList(version.acls)
+            environment[bus.TOKEN_VARIABLE] = bus.issue_token(process.data_dir, access, directory / "acls.json")
         if has_bus:
             # Otherwise `import numpy` starts threads, and the fork server cannot import the module for its workers.
             environment["OMP_NUM_THREADS"] = "1"
-            environment |= await stack.enter_async_context(client_settings.serve_settings(process, settings_dir))
+            environment |= await stack.enter_async_context(
+                client_settings.serve_settings(process, settings_dir, own_variables)
+            )
         environment |= await stack.enter_async_context(role.serve_credentials(process, version, settings_dir))
         command = installation.python
         if own_variables:

@@ -25,7 +25,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
 from sixfold_functions.kms import client as kms
-from sixfold_functions.serverless.isolation import role
+from sixfold_functions.serverless.isolation import client_settings, role
 from sixfold_functions.serverless.model import Configuration, Version
 
 BYTES_MAX = 4096
@@ -40,7 +40,7 @@ RESERVED = frozenset(
 )
 """AWS's reserved names, and in the last line those by which a version finds its role and its dependencies."""
 TUNABLE = ("SIXFOLD_STOP_TIMEOUT", "SIXFOLD_OPEN_TIMEOUT", "SIXFOLD_CACHED_RUNS")
-"""The variables of Sixfold that a version may set."""
+"""The variables of Sixfold that a version may set, besides its credentials for Kafka."""
 _NAME = re.compile(r"[a-zA-Z][a-zA-Z0-9_]*")
 _INVALID = "InvalidParameterValueException"
 _RESPONSE_TIMEOUT_S = 10.0
@@ -96,7 +96,9 @@ def check_variables(variables: Mapping[str, str]) -> None:
         if not _NAME.fullmatch(name):
             # The name may be a misplaced secret.
             raise VariablesError(_INVALID, "expected names of variables with a letter, then letters, digits or _")
-        if name in RESERVED or (name.startswith("SIXFOLD_") and name not in TUNABLE):
+        if name in RESERVED or (
+            name.startswith("SIXFOLD_") and name not in (*TUNABLE, *client_settings.KAFKA_CREDENTIALS)
+        ):
             raise VariablesError(_INVALID, f"the variable {name[:100]} is reserved; use another name")
         if re.search("[\0\ud800-\udfff]", value):
             raise VariablesError(_INVALID, f"the variable {name[:100]} is not UTF-8 text without NUL; use Base64")

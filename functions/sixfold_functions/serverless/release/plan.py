@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from sixfold.errors import UsageError
+from sixfold_functions.iam.client import Caller
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
 from sixfold_functions.serverless.model import LIVE, Alias, Release, Version
 
@@ -87,6 +88,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     allow_untested: bool = False
     ends_digest: str = ""
     """See `latest.store_ends`."""
+    caller: Caller | None = None
+    """Who needs the permissions for the topics that the code declares; None for the system itself."""
 
 
 def parse_duration_s(text: str) -> int:

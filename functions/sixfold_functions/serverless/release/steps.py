@@ -119,6 +119,7 @@ async def check(plan: Plan, ctx: StepContext) -> Rollout:
 
 async def _check(plan: Plan, ctx: StepContext) -> Rollout:
     from sixfold_functions.serverless.build import checks
+    from sixfold_functions.serverless.isolation import permissions
 
     live = _get_previous_version(await STORE.read(ctx.process), plan)
     results: list[CheckResult] = []
@@ -127,7 +128,8 @@ async def _check(plan: Plan, ctx: StepContext) -> Rollout:
         results.append(result)
         await _update(ctx, checks=tuple(results))
 
-    checked = await checks.check(ctx.process, plan.candidate, live, on_result=on_result)
+    call = permissions.open_call(ctx.process, plan.caller, ctx.run_id) if plan.caller else None
+    checked = await checks.check(ctx.process, plan.candidate, live, on_result=on_result, call=call)
     await _update(ctx, checks=checked.results)
     if failed := [result for result in checked.results if result.problems]:
         raise ReleaseError(f"the check `{failed[0].name}` has failed: {failed[0].problems[0]}"[:REASON_CHARS_MAX])

@@ -11,7 +11,7 @@ import hashlib
 import os
 import stat
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from sixfold import platform
@@ -55,16 +55,20 @@ class Settings:
     """Name of the apsw VFS that opens the file; None is the operating system's. Used by the power-loss tests."""
     owner_socket: Path | None = None
     """If set, the process only connects to this socket. It never opens the log's directory or becomes the owner."""
+    token: str = field(default="", repr=False)
+    """What the process sends to `TOKEN_SOCKET`."""
 
 
 # Ownership: the process that holds the file lock owns the log and listens on a Unix socket.
 # A forked child that does not start another program shares the lock. So open the bus after a fork.
 # The socket is `owner/bus.sock` in the log's directory. If this path is too long for a socket address (about 100 bytes),
 # the socket is below a private directory, `$XDG_RUNTIME_DIR/sixfold-UID` or `/tmp/sixfold-UID`, and its path has a hash
-# of the log's directory. Either way it is alone in a directory that is never replaced. So a sandbox that mounts this
-# directory reaches each new owner, and no file of the log.
+# of the log's directory. The same holds for `TOKEN_SOCKET`, which is alone in a directory that is never replaced. So a
+# sandbox that mounts this directory reaches each new owner, and neither the other socket nor a file of the log.
 
-_OWNER_SOCKET = "owner/bus"
+OWNER_SOCKET = "owner/bus"
+TOKEN_SOCKET = "token/bus"  # noqa: S105 (a path)
+"""The owner's second socket. Its clients can do only what their token allows; see `authorizer.py`."""
 
 
 def acquire(directory: Path) -> FileLock | None:
@@ -86,7 +90,7 @@ def acquire(directory: Path) -> FileLock | None:
     return lock
 
 
-def get_socket_path(directory: Path, name: str = _OWNER_SOCKET) -> Path:
+def get_socket_path(directory: Path, name: str = OWNER_SOCKET) -> Path:
     """Returns the path of the Unix socket `name` of the log in `directory`.
 
     The default name is the socket on which the process that owns the log listens.
@@ -105,4 +109,4 @@ def get_socket_path(directory: Path, name: str = _OWNER_SOCKET) -> Path:
             "shorter data directory"
         )
     digest = hashlib.sha256(os.fsencode(directory.resolve() / name)).hexdigest()[:24]
-    return private / digest / path.name if name == _OWNER_SOCKET else private / f"{digest}.sock"
+    return private / digest / path.name if name in (OWNER_SOCKET, TOKEN_SOCKET) else private / f"{digest}.sock"

@@ -21,6 +21,7 @@ from sixfold import errors
 from sixfold.bus import validation
 from sixfold.bus.base import BusError, DiskFullError, FencedError, UnknownTopicError
 from sixfold.bus.embedded import Settings, export, group_coordinator, log_cleaner, metadata, protocol, storage
+from sixfold.bus.embedded.authorizer import Authorizer
 from sixfold.bus.embedded.metadata import GroupOffsets
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import PartitionLog, Store
@@ -178,6 +179,8 @@ class PendingFetches:
         deleted_partitions = [partition for partition, _ in fetch.positions if partition not in self._store.logs]
         if deleted_partitions:
             session.push(protocol.Lost(consumer=fetch.consumer, partitions=deleted_partitions))
+            # A later topic could get such an id, and the client may not be authorized for it.
+            fetch.positions = [position for position in fetch.positions if position[0] in self._store.logs]
         if batches := self._read(fetch):
             session.push(protocol.Fetched(consumer=fetch.consumer, token=fetch.token, batches=batches))
         else:
@@ -264,10 +267,12 @@ class Broker:
     ) -> None:
         """The broker calls `stop` after a disk error, so that another process takes over the log in `store`."""
         self._store = store
+        self._clock = clock
         self._stop = stop
         self._closed = False
         self._damage: BusError | None = None
         self.sessions: set[Session] = set()
+        self._authorizers: dict[Session, Authorizer] = {}
         self._catalog = metadata.TopicCatalog(store)
         self._fetches = PendingFetches(store)
         self._group_offsets = metadata.GroupOffsets(store)
@@ -298,7 +303,6 @@ class Broker:
             on_disk_error=self._on_disk_error,
         )
         self._handlers: dict[type, Callable[[protocol.Call], protocol.Reply]] = {
-            protocol.ListTopics: self._list_topics,
             protocol.ListGroups: self._list_groups,
             protocol.CreateTopics: self._create_topics,
             protocol.DeleteTopic: self._delete_topic,
@@ -320,6 +324,7 @@ class Broker:
 
     def on_close(self, session: Session) -> None:
         self.sessions.discard(session)
+        self._authorizers.pop(session, None)
         if self._closed or self._damage:
             return
         try:
@@ -337,9 +342,16 @@ class Broker:
             _reject(session, request, self._damage)
             return
         try:
+            if session.requires_token:
+                self._get_authorizer(session).check(request)
             self._dispatch(session, request)
         except Exception as error:
             _reject(session, request, self._handle_error(error))
+
+    def _get_authorizer(self, session: Session) -> Authorizer:
+        if session not in self._authorizers:
+            self._authorizers[session] = Authorizer(self._store.path.parent, session.token, self._catalog, self._clock)
+        return self._authorizers[session]
 
     def _dispatch(self, session: Session, request: protocol.Request) -> None:
         if isinstance(request, protocol.Write):
@@ -358,6 +370,9 @@ class Broker:
             self._fetches.drop(session, request.consumer)
             self._coordinator.leave(session, request.consumer)
             session.push(protocol.Done(id=request.id))
+        elif isinstance(request, protocol.ListTopics):
+            self._committer.flush()
+            session.push(protocol.Topics(id=request.id, topics=self._list_topics(session)))
         elif isinstance(request, protocol.Export):
             self._committer.flush()
             session.push(protocol.Exported(id=request.id, page=self._exports.build_page(session.number, request)))
@@ -473,8 +488,13 @@ class Broker:
                 return []
         return None
 
-    def _list_topics(self, request: protocol.Call) -> protocol.Reply:
-        return protocol.Topics(id=request.id, topics=list(self._catalog.topics.values()))
+    def _list_topics(self, session: Session) -> list[protocol.Topic]:
+        if not session.requires_token:
+            return list(self._catalog.topics.values())
+        authorizer = self._get_authorizer(session)
+        return [
+            topic for name, topic in self._catalog.topics.items() if authorizer.is_allowed("Describe", "topic", name)
+        ]
 
     def _list_groups(self, request: protocol.Call) -> protocol.Reply:
         return protocol.Groups(id=request.id, names=self._group_offsets.list_names())

@@ -203,7 +203,7 @@ class EmbeddedBus:
         async def fetch_text(partition: TopicPartition) -> str:
             request = protocol.GetState(
                 group=group,
-                table=consumer.OFFSET_METADATA_TABLE,
+                table=protocol.OFFSET_METADATA_TABLE,
                 partition=partition.partition,
                 key=partition.topic.encode(),
             )

@@ -54,6 +54,8 @@ class TopicCache:
         if name not in self._topics:
             await self.refresh()
         if name not in self._topics:
+            if self._settings.owner_socket:  # the topic may exist, but be hidden from this client
+                await self._connection.call(protocol.ListTopics(required=[name]), protocol.Topics)
             raise validation.unknown_topic_error(name)
         return self._topics[name]
 

@@ -507,7 +507,7 @@ class BrokerConnection:
         _, connection = await loop.create_unix_connection(
             lambda: _Connection(self, self._settings.frame_bytes_max), path
         )
-        connection.send(protocol.encode(protocol.Hello(version=protocol.VERSION)))
+        connection.send(protocol.encode(protocol.Hello(version=protocol.VERSION, token=self._settings.token)))
         try:
             version = await asyncio.wait_for(connection.welcome, self._settings.connect_timeout_s)
         except BaseException:

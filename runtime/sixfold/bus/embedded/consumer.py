@@ -195,10 +195,6 @@ class _InDoubtCommit(NamedTuple):
     call: connection.PendingCall
 
 
-OFFSET_METADATA_TABLE = "\0notes"
-"""Table with the metadata of committed offsets."""
-
-
 async def scan_state(broker: connection.BrokerConnection, request: protocol.ScanState) -> list[tuple[bytes, bytes]]:
     """Returns all rows that `request` selects. The broker sends them in pages."""
     rows, has_more = list[tuple[bytes, bytes]](), True
@@ -447,7 +443,7 @@ class BaseConsumer:
         for partition in offsets:
             if metadata.get(partition) or partition not in self._without_metadata:
                 encoded_metadata = metadata.get(partition, "").encode() or None
-                rows.setdefault((OFFSET_METADATA_TABLE, partition.partition), {})[partition.topic.encode()] = (
+                rows.setdefault((protocol.OFFSET_METADATA_TABLE, partition.partition), {})[partition.topic.encode()] = (
                     encoded_metadata
                 )
         return rows
@@ -455,7 +451,9 @@ class BaseConsumer:
     async def metadata(self, partition: TopicPartition) -> str:
         if self._group is None:
             return ""
-        encoded_metadata = await self._read_row(OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode())
+        encoded_metadata = await self._read_row(
+            protocol.OFFSET_METADATA_TABLE, partition.partition, partition.topic.encode()
+        )
         # The row outlives its offset if the topic is deleted.
         return (
             encoded_metadata.decode()

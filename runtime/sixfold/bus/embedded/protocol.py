@@ -20,6 +20,7 @@ from sixfold.bus import changes
 from sixfold.bus.base import (
     ANY_PARTITION,
     BusError,
+    BusRejectedError,
     BusUnavailableError,
     DiskFullError,
     FencedError,
@@ -116,8 +117,10 @@ class FrameProtocol(asyncio.Protocol, abc.ABC):
             self.transport.write(frame)
 
 
-VERSION = 14
+VERSION = 15
 """Version of this protocol. Both ends must use the same."""
+OFFSET_METADATA_TABLE = "\0notes"
+"""Table with the metadata of committed offsets."""
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -180,10 +183,14 @@ class Hello(_Message, tag=1, kw_only=True):
     """First message of a client."""
 
     version: int
+    token: str = ""
 
 
 class ListTopics(_Message, tag=2, kw_only=True):
+    """Requests the topics that the client may describe. Fails if it may not describe one of `required`."""
+
     id: int = 0
+    required: list[str] = []
 
 
 class ListGroups(_Message, tag=50, kw_only=True):
@@ -471,6 +478,7 @@ _KINDS: dict[str, type[errors.SixfoldError]] = {
     for kind in (
         GroupConflictError,
         BusError,
+        BusRejectedError,
         BusUnavailableError,
         UnknownTopicError,
         RecordTooLargeError,
@@ -506,13 +514,17 @@ class Handler(Protocol):
 class Session(FrameProtocol):
     """The broker's end of a client connection. Accepts requests after a `Hello` with the same protocol version."""
 
-    def __init__(self, handler: Handler, frame_bytes_max: int, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, handler: Handler, frame_bytes_max: int, log: Callable[[str], None], *, requires_token: bool
+    ) -> None:
         super().__init__(_decoder, frame_bytes_max)
         self._handler = handler
         self._log = log
         self._has_handshake = False
         self.number = next(_session_numbers)
         self.process = 0
+        self.requires_token = requires_token
+        self.token = ""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -532,6 +544,7 @@ class Session(FrameProtocol):
     def on_message(self, message: Request) -> None:
         if isinstance(message, Hello):
             self._has_handshake = True
+            self.token = message.token
             self.send(encode(Welcome(version=VERSION)))
             if message.version != VERSION and self.transport is not None:
                 self.transport.close()

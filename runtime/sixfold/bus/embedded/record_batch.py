@@ -8,7 +8,7 @@ import msgspec
 
 from sixfold import errors
 from sixfold.bus import validation
-from sixfold.bus.base import BusRejectedError, Header, NewRecord, Position, Record, TopicPartition
+from sixfold.bus.base import BusRejectedError, Header, NewRecord, Position, Record, TopicPartition, TopicSpec
 from sixfold.bus.embedded import protocol
 
 # A payload is `[offsets, [[key, value, timestamp_ms, headers], …]]`. After an append, offsets are contiguous and
@@ -182,6 +182,29 @@ class BatchBuilder:
                 # Takes half the time of Position(topic, number, offset), which would be half of the loop's time.
                 positions[index] = _new_tuple(Position, (topic, partition_index, offset))
         return positions
+
+
+def check_batch(batch: protocol.Batch, spec: TopicSpec, now_ms: int) -> None:
+    """Repeats the checks of `BatchBuilder` for a client that is not trusted, and raises the same errors.
+
+    An invalid batch would stop each reader of its topic, and compaction would report the whole log as damaged.
+    """
+    try:
+        distances, entries = _decoder.decode(batch.payload)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        distances, entries = None, []
+    timestamps_ms = [timestamp_ms for _, _, timestamp_ms, _ in entries]
+    is_complete = distances is None and 0 < len(entries) == batch.count
+    if not is_complete or min(timestamps_ms) < 0 or max(timestamps_ms) != batch.timestamp_max_ms:
+        raise BusRejectedError(f"a batch for {spec.name} is invalid; write with Sixfold's client")
+    if batch.timestamp_max_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX:
+        raise _future_timestamp_error(spec.name, batch.timestamp_max_ms, now_ms)
+    if spec.cleanup.is_compacted and any(key is None for key, _, _, _ in entries):
+        raise validation.missing_key_error(spec.name)
+    if len(batch.payload) > spec.record_bytes_max:
+        record_bytes = max(validation.compute_size_bytes(key, value, headers) for key, value, _, headers in entries)
+        if record_bytes > spec.record_bytes_max:
+            raise validation.record_too_large_error(spec, record_bytes)
 
 
 def _future_timestamp_error(topic: str, timestamp_ms: int, now_ms: int) -> BusRejectedError:

@@ -11,7 +11,7 @@ import concurrent.futures
 import contextlib
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import apsw
@@ -21,7 +21,7 @@ import uvloop
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusUnavailableError
-from sixfold.bus.embedded import Settings, get_socket_path
+from sixfold.bus.embedded import OWNER_SOCKET, TOKEN_SOCKET, Settings, get_socket_path
 from sixfold.bus.embedded.broker import Broker
 from sixfold.bus.embedded.protocol import Session
 from sixfold.bus.embedded.storage import Store, corruption_error
@@ -126,18 +126,11 @@ class Server:
                 broker = Broker(store, self._settings, self._clock, loop=self._loop, stop=self._stopping.set)
             except (apsw.Error, msgspec.MsgspecError) as error:
                 raise corruption_error(store.path, error) from error
-            path = get_socket_path(self._directory)
-            path.unlink(missing_ok=True)
             try:
-                path.parent.mkdir(mode=0o700, exist_ok=True)
-                server = await self._loop.create_unix_server(
-                    lambda: Session(broker, self._settings.frame_bytes_max, self._warn), path, backlog=256
-                )
-            except OSError as error:
-                raise BusUnavailableError(f"cannot open the socket of the bus at {path}: {error}") from error
-            try:
-                with contextlib.closing(server):
-                    path.chmod(0o600)
+                async with (
+                    self._listen(broker, OWNER_SOCKET),
+                    self._listen(broker, TOKEN_SOCKET),
+                ):
                     self._ready.set_result(None)
                     await self._stopping.wait()
                 broker.close()
@@ -145,9 +138,27 @@ class Server:
                 for session in list(broker.sessions):
                     if session.transport is not None:
                         session.transport.close()
-                path.unlink(missing_ok=True)
         finally:
             store.close()
+
+    @contextlib.asynccontextmanager
+    async def _listen(self, broker: Broker, name: str) -> AsyncIterator[None]:
+        def create_session() -> Session:
+            return Session(broker, self._settings.frame_bytes_max, self._warn, requires_token=name == TOKEN_SOCKET)
+
+        path = get_socket_path(self._directory, name)
+        path.unlink(missing_ok=True)
+        try:
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            server = await asyncio.get_running_loop().create_unix_server(create_session, path, backlog=256)
+        except OSError as error:
+            raise BusUnavailableError(f"cannot open the socket of the bus at {path}: {error}") from error
+        try:
+            path.chmod(0o600)
+            yield
+        finally:
+            server.close()
+            path.unlink(missing_ok=True)
 
     def _warn(self, message: str) -> None:
         _log.warning(message, action="bus.connection.rejected")

@@ -33,3 +33,8 @@ ACCOUNT = read(os.environ)
 """Twelve digits."""
 REGION = "local"
 """Region of calls that do not specify one."""
+
+
+def format_kafka_arn(kind: str, name: str) -> str:
+    """Returns the name of a `topic` or a `group` of the bus in policies."""
+    return f"arn:aws:kafka:{REGION}:{ACCOUNT}:{kind}/{name}"

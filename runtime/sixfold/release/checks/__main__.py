@@ -93,7 +93,7 @@ def main() -> None:
         checks = Checks(request)
         report = checks.check_code()
         reporter.write(report)
-    if report is not None and not report.problems:
+    if report is not None and not report.problems and not request.is_import_only:
         asyncio.run(_check_with_bus(checks, reporter, request.timeout_s))
     os._exit(0)  # the code may have started threads
 

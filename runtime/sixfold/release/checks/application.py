@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from sixfold import encryption, errors, extras, key_by, topic_checks, topics
+from sixfold.bus.acls import Acl
 from sixfold.bus.base import TopicSpec
 from sixfold.cli import user_code
 from sixfold.functions import AnyFunction, DuplicateFunctionError
@@ -56,7 +57,22 @@ class Checks:
         detail = _count(len(self._consumers), "function")
         if idle := [function.name for function in self._functions if function not in self._consumers]:
             detail += f"; not started, because they consume no events: {', '.join(idle)}"
-        return Report(detail=detail, functions=tuple(map(_describe, self._consumers)), manifest=self._manifest)
+        functions = tuple(map(_describe, self._consumers))
+        return Report(detail=detail, functions=functions, acls=self._list_acls(), manifest=self._manifest)
+
+    def _list_acls(self) -> tuple[Acl, ...]:
+        """Returns what `sixfold kafka-acls` prints, except for what only Kafka needs, and the topics of clients."""
+        key_topics = encryption.get_key_topics()
+        acls = [
+            Acl(use.resource, use.name, use.operations)
+            for function in self._functions
+            for use in topics.list_uses(function, self.topology, key_topics=key_topics)
+            if use.operations and use.role != "changelog" and use.resource != "transactional-id"
+            if use.resource == "topic" or function in self._consumers
+        ]
+        client_events = user_code.load_client_events(self._request.entry_point)  # the workers create their topics
+        acls += [Acl("topic", cls.__event__.topic, topics.DESCRIBE) for cls in client_events]
+        return tuple(dict.fromkeys(acls))
 
     async def check_resources(self, process: Process) -> Report:
         async with open_resources(process, self._consumers, settings.read_settings(os.environ).open_s):

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from sixfold.bus.acls import Acl
 from sixfold.state.declarations import Input
 
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
@@ -52,6 +53,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     import_timeout_s: float
     timeout_s: float
     """The time limit of each check after the import."""
+    is_import_only: bool = False
+    """Whether to end after the check `code`, which needs no bus."""
 
 
 class FunctionInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,7 +80,8 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     problems: tuple[str, ...] = ()
     detail: str = ""
     functions: tuple[FunctionInfo, ...] = ()
-    """Set by the check `code`, as is `manifest`."""
+    """Set by the check `code`, as are `acls` and `manifest`."""
+    acls: tuple[Acl, ...] = ()
     manifest: Manifest = Manifest()
     needs_services: bool = False
     """Whether the checks must be repeated with the extra `services`."""

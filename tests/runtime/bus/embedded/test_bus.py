@@ -56,6 +56,7 @@ async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
         assert modes == {
             "lock": 0o600,
             "owner": 0o700,
+            "token": 0o700,
             "bus.sock": 0o600,
             "log.committed": 0o600,
             "log.sqlite": 0o600,

@@ -125,7 +125,8 @@ SETTINGS = embedded.Settings(synchronous="OFF")
 
 
 def test_an_expired_revocation_grants_the_offset_of_an_accepted_commit(tmp_path: Path) -> None:
-    loop, late, successor = mock.Mock(), mock.Mock(number=1, process=1), mock.Mock(number=2, process=1)
+    loop = mock.Mock()
+    late, successor = (mock.Mock(number=number, process=1, requires_token=False) for number in (1, 2))
     with contextlib.closing(storage.Store(tmp_path, SETTINGS, CLOCK)) as store:
         TopicCatalog(store).create([TopicSpec(name="t", partitions=2)])
         store.logs[2].end = 9
