@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sixfold import platform
+from sixfold.files.temporary import remove_directory as remove_directory
 
 TOOLS_VARIABLE = "SIXFOLD_SANDBOX_TOOLS"
 """Files and directories that builds and deployment scripts may read besides the machine's tools, separated by `:`."""
@@ -42,6 +43,7 @@ def build_wrapper(
     readable: Iterable[Path] = (),
     writable: Iterable[Path] = (),
     survives_parent: bool = False,
+    tmpfs_bytes: int = 0,
     extra_options: Iterable[str] = (),
 ) -> tuple[str, ...]:
     """Returns the bubblewrap (`bwrap`) arguments to put before a command, so that the command runs in a sandbox.
@@ -52,13 +54,17 @@ def build_wrapper(
     The command sees no other processes, and its child processes end with it. If `survives_parent` is true, it sees the
     processes of the machine, and its children may keep running after it ends. `extra_options` has more options for
     `bwrap`.
+
+    With `tmpfs_bytes`, /tmp is instead a file system of that size in memory, if this version of bubblewrap can limit it.
     """
     # Never mount a path that a command can replace: with a symbolic link there, a later command could escape.
     if unavailable_reason():
         return ()
+    has_tmpfs = tmpfs_bytes and can_limit_tmpfs()
     return (
         *_build_namespace_arguments(survives_parent=survives_parent),
-        *("--bind", str(temporary), "/tmp"),  # noqa: S108 (the sandbox's own)
+        *(("--size", str(tmpfs_bytes), "--tmpfs") if has_tmpfs else ("--bind", str(temporary))),
+        "/tmp",  # noqa: S108 (the sandbox's own)
         *("--bind", str(temporary), "/var/tmp"),  # noqa: S108
         *_read_only(_list_tool_paths()),
         *_hide_private_files("/etc"),
@@ -75,15 +81,6 @@ def build_wrapper(
 def build_shared_memory_options(temporary: Path) -> tuple[str, ...]:
     """Returns the options that put /dev/shm into `temporary`. Otherwise files in /dev take memory that no limit counts."""
     return ("--bind", str(temporary), "/dev/shm", "--remount-ro", "/dev")  # noqa: S108 (the sandbox's own)
-
-
-def remove_directory(directory: Path) -> None:
-    """Deletes a directory if it exists, also if parts of it are read-only or very deep."""
-    with contextlib.suppress(RecursionError):
-        shutil.rmtree(directory, ignore_errors=True)
-    if directory.exists():
-        for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
-            subprocess.run([*command, "--", directory], check=False, capture_output=True)
 
 
 def search_path() -> str:
@@ -108,6 +105,13 @@ def unavailable_reason() -> str:
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"bubblewrap cannot work here ({error})"
     return ""
+
+
+@functools.cache
+def can_limit_tmpfs() -> bool:
+    """Returns whether bubblewrap has the option `--size`. Call it only if sandboxes work."""
+    command = (shutil.which("bwrap") or "bwrap", "--help")
+    return b"--size" in subprocess.run(command, check=False, capture_output=True).stdout
 
 
 def get_hooks_warning() -> str:

@@ -83,7 +83,7 @@ class Client:
     async def __call__(self, operation: str, /, **parameters: Any) -> dict[str, Any]:
         response: dict[str, Any] = await asyncio.to_thread(getattr(self._client, operation), **parameters)
         if "Payload" in response:
-            response["Payload"] = json.loads(response["Payload"].read() or "null")
+            response["Payload"] = json.loads(await asyncio.to_thread(response["Payload"].read) or "null")
         return response
 
     async def get_rejection(self, code: str, operation: str, /, **parameters: Any) -> str:

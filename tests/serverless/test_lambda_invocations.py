@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -21,9 +22,10 @@ from sixfold.bus import NewRecord, TopicSpec
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
 from sixfold.worker import dead_letters, runner
+from sixfold_functions import sandbox
 from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
-from sixfold_functions.serverless.isolation.launch import DATA
+from sixfold_functions.serverless.isolation.launch import DATA, LAUNCHES
 from sixfold_functions.serverless.model import Declaration
 
 pytestmark = pytest.mark.slow
@@ -76,6 +78,73 @@ async def test_a_call_runs_the_version_of_its_qualifier_within_its_limits(cloud:
     log = await asyncio.to_thread(subprocess.check_output, command, text=True)
     for text in ("Runtime.OutOfMemory", "Task timed out", "RuntimeError: not that", 'msgspec.py", line 1'):
         assert text in log
+
+
+SCRIPT = """
+import os, pathlib, tempfile, time
+
+def handler(event, context):
+    names = dict(globals())
+    exec(event["source"], names)
+    return names.get("result")
+"""
+WRITE_AND_MEET = """
+report, gate = pathlib.Path(tempfile.gettempdir(), "report.csv"), pathlib.Path(os.environ["SIXFOLD_DATA_DIR"])
+report.write_text("NAME")
+(gate / "NAME").touch()
+while len(os.listdir(gate)) < 2:
+    time.sleep(0.01)
+result = [report.read_text(), (pathlib.Path.home() / "report.csv").read_text()]
+"""
+AWS_VARIABLES = """
+    _HANDLER _X_AMZN_TRACE_ID AWS_DEFAULT_REGION AWS_REGION AWS_EXECUTION_ENV AWS_LAMBDA_FUNCTION_NAME
+    AWS_LAMBDA_FUNCTION_MEMORY_SIZE AWS_LAMBDA_FUNCTION_VERSION AWS_LAMBDA_INITIALIZATION_TYPE AWS_LAMBDA_LOG_GROUP_NAME
+    AWS_LAMBDA_LOG_STREAM_NAME AWS_ACCESS_KEY AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN
+    AWS_LAMBDA_RUNTIME_API LAMBDA_TASK_ROOT LAMBDA_RUNTIME_DIR LANG PATH LD_LIBRARY_PATH PYTHONPATH
+    AWS_XRAY_CONTEXT_MISSING AWS_XRAY_DAEMON_ADDRESS TZ
+"""
+"""AWS Lambda Developer Guide, "Defined runtime environment variables", without those of other runtimes."""
+
+
+async def create_script(cloud: Cloud, **members: Any) -> None:
+    """Creates a function that runs the `source` of its event, and checks that concurrent calls do not share files."""
+    await cloud.create(Code={"ZipFile": pack(script=SCRIPT)}, Handler="script.handler", Timeout=60, **members)
+    responses = await asyncio.gather(*(cloud.invoke(source=WRITE_AND_MEET.replace("NAME", name)) for name in "ab"))
+    assert [response["Payload"] for response in responses] == [["a", "a"], ["b", "b"]]
+
+
+@pytest.mark.needs("bwrap")
+async def test_each_execution_environment_has_its_own_limited_tmp(cloud: Cloud) -> None:
+    await create_script(cloud, Environment={"Variables": {"POWERTOOLS_TRACE_DISABLED": "false"}})
+    response = await cloud.invoke(source="result = dict(os.environ), os.getcwd(), __file__")
+    environment, directory, file = response["Payload"]
+    assert (environment["LAMBDA_TASK_ROOT"], directory, file) == ("/var/task", "/var/task", "/var/task/script.py")
+    assert (environment["HOME"], environment["TMPDIR"], environment["TZ"]) == ("/tmp", "/tmp", ":UTC")
+    assert (environment["AWS_XRAY_SDK_ENABLED"], environment["POWERTOOLS_TRACE_DISABLED"]) == ("false", "false")
+    keys = {"AWS_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
+    assert set(AWS_VARIABLES.split()) - set(environment) == {*keys, "AWS_LAMBDA_RUNTIME_API", "PYTHONPATH"}
+
+    for size_bytes, error in ((6_291_556, None), (6_291_557, "Unhandled")):
+        assert (await cloud.invoke(source=f"result = 'x' * {size_bytes - 2}")).get("FunctionError") == error
+
+    fill = "file = open('/tmp/large', 'wb'); os.posix_fallocate(file.fileno(), 0, 513 << 20); time.sleep(60)"
+    message = (await cloud.invoke(source=fill))["Payload"]["errorMessage"]
+    assert ("No space left" if sandbox.can_limit_tmpfs() else "limit of 512 MB") in message
+
+
+@pytest.mark.usefixtures("bubblewrap_fails")
+async def test_without_bubblewrap_each_execution_environment_has_its_own_home(
+    cloud: Cloud, request: pytest.FixtureRequest
+) -> None:
+    sandbox.unavailable_reason.cache_clear()
+    request.addfinalizer(sandbox.unavailable_reason.cache_clear)
+    await create_script(cloud)
+    for _ in range(2):
+        await cloud.invoke(source="os.kill(os.getpid(), 9)")
+    launches = cloud.system.data_dir / LAUNCHES
+    await eventually(
+        lambda: not any("report.csv" in names for _, _, names in os.walk(launches)), "its files are deleted"
+    )
 
 
 async def test_reserved_concurrency_holds_for_calls_events_and_mappings(cloud: Cloud) -> None:

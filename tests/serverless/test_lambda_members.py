@@ -74,7 +74,7 @@ OTHER_VALUES: dict[str, Any] = {
     "ConsumerGroupId": "mine",
     "StartingPosition": "TRIM_HORIZON",
     "StartingPositionTimestamp": datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC),
-    "EventSourceArn": "arn:aws:sqs:eu-north-1:000000000000:queue",
+    "EventSourceArn": "arn:aws:kafka:eu-north-1:000000000000:cluster/orders/1",
 }
 """For each supported member, a value other than that of the plain request."""
 CHANGING = re.compile(

@@ -26,7 +26,7 @@ class FunctionInvocationRequested(Event, topic="lambda.invocations", key="reques
     """For a throttled invocation that was published again: the attempts that it had used up before."""
 
 
-class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid", version=2):
+class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid", version=3):
     """The current state of an event source mapping, which passes records of a topic to a Lambda handler."""
 
     uuid: str
@@ -62,3 +62,5 @@ class EventSourceMappingChanged(Event, topic="lambda.mappings", key="uuid", vers
     bootstrap_servers: list[str] = msgspec.field(default_factory=list)
     """The addresses of the bus that the request has named; empty if it has named none."""
     tags: dict[str, str] = msgspec.field(default_factory=dict)
+    event_source_arn: str = ""
+    """The ARN of a cluster of Amazon MSK. If it is set, the handler gets MSK's form of the event."""

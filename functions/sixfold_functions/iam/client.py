@@ -39,6 +39,7 @@ from sixfold_functions.iam.authorization import (
 from sixfold_functions.iam.credential_files import (
     CREDENTIALS_VARIABLE,
     NoCredentialsError,
+    format_profiles,
     read_credentials,
     serve_credentials,
 )
@@ -115,6 +116,7 @@ __all__ = [
     "find_resource_problem",
     "find_ssh_key_session",
     "format_pipeline_arn",
+    "format_profiles",
     "format_role_arn",
     "format_session_arn",
     "forward_credentials",

@@ -2,7 +2,7 @@
 
 The credentials are replaced after half of their lifetime. The SDKs read them again before they expire.
 
-Source: AWS SDKs and Tools Reference Guide, "Process credential provider".
+Source: AWS SDKs and Tools Reference Guide, "Process credential provider", "Service-specific endpoints".
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import contextlib
 import datetime
 import os
 import shlex
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -22,6 +22,7 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.tls import trust
+from sixfold_functions.iam.policy_check import SERVICES
 from sixfold_functions.iam.sts.sessions import Credentials
 
 CREDENTIALS_VARIABLE = "SIXFOLD_CREDENTIALS_FILE"
@@ -32,6 +33,8 @@ CHECK_S = 60.0
 """Interval at which the age of the credentials is checked, and a failed renewal is repeated. One long sleep would be
 late after the machine was suspended."""
 _FILE, _CA_FILE = "credentials.json", "ca.pem"
+_NO_ENDPOINT = "set-aws-access-key-id-to-call-aws://none"
+"""No client supports this scheme. So a call fails immediately and sends nothing, and its error has the advice."""
 
 
 class NoCredentialsError(errors.SixfoldError):
@@ -93,7 +96,6 @@ async def serve_credentials(
         "AWS_SDK_LOAD_CONFIG": "1",
         "AWS_REGION": account.REGION,
         "AWS_DEFAULT_REGION": account.REGION,
-        "AWS_ENDPOINT_URL": gateway_url,
         CREDENTIALS_VARIABLE: str(visible_as / _FILE),
     }
     if bundle:
@@ -103,8 +105,7 @@ async def serve_credentials(
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         os.fchmod(descriptor, 0o755)
-        config = f"[default]\ncredential_process = cat {shlex.quote(variables[CREDENTIALS_VARIABLE])}\n"
-        _write(descriptor, "config", config.encode())
+        _write(descriptor, "config", f"[default]\n{_format_credential_process(variables)}".encode())
         renewal_task = asyncio.create_task(renew(await write_credentials()))
         try:
             yield variables
@@ -113,6 +114,27 @@ async def serve_credentials(
             await asyncio.gather(renewal_task, return_exceptions=True)
     finally:
         os.close(descriptor)
+
+
+def format_profiles(variables: Mapping[str, str], gateway_url: str, *, is_role_default: bool) -> str:
+    """Returns a config file of AWS's SDKs for a program that may call both the gateway and AWS.
+
+    `variables` are those of `serve_credentials`. The profile `sixfold` calls the gateway with the role, and `aws` has no
+    settings. With `is_role_default`, the default profile has the role for the gateway's services, and reaches no others.
+    """
+    role = _format_credential_process(variables)
+    if trust.CA_FILE in variables:
+        role += f"ca_bundle = {variables[trust.CA_FILE]}\n"
+    sections = [f"[profile sixfold]\n{role}endpoint_url = {gateway_url}\n", "[profile aws]\n"]
+    if is_role_default:
+        endpoints = "".join(f"{service} =\n  endpoint_url = {gateway_url}\n" for service in SERVICES)
+        sections.append(f"[default]\n{role}services = gateway\nendpoint_url = {_NO_ENDPOINT}\n")
+        sections.append(f"[services gateway]\n{endpoints}")
+    return "\n".join(sections)
+
+
+def _format_credential_process(variables: Mapping[str, str]) -> str:
+    return f"credential_process = cat {shlex.quote(variables[CREDENTIALS_VARIABLE])}\n"
 
 
 def read_credentials(path: Path | None = None) -> Credentials:

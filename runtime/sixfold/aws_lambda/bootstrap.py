@@ -172,6 +172,12 @@ def _build_client_context(client_context: dict[str, Any]) -> types.SimpleNamespa
     return types.SimpleNamespace(custom=client_context.get("custom"), env=client_context.get("env"), client=client)
 
 
+def _create_trace_header() -> str:
+    """Returns X-Ray's header for a call that is not traced."""
+    epoch_s = int(time.time())  # noqa: TID251 (a handler's process has no Clock)
+    return f"Root=1-{epoch_s:08x}-{os.urandom(12).hex()};Parent={os.urandom(8).hex()};Sampled=0"
+
+
 def _now_s() -> float:
     return time.monotonic()  # noqa: TID251 (a handler's process has no Clock)
 
@@ -351,6 +357,7 @@ def main(descriptor: int) -> None:
             head, _, payload = message.partition(b"\n")
             context = LambdaContext(json.loads(head))
             log.request_id = context.aws_request_id
+            os.environ["_X_AMZN_TRACE_ID"] = _create_trace_header()
             write(replies, respond(handler, payload, context))
 
 

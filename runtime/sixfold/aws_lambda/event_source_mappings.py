@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import dataclasses
 import datetime
+import re
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
@@ -98,6 +99,7 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
         on_failure=mapping.on_failure or f"lambda.{mapping.uuid}.dlq",
         report_failures=mapping.report_failures,
         concurrency=max(target.concurrency, CONCURRENCY),
+        event_source_arn=mapping.event_source_arn,
     )
 
 
@@ -311,6 +313,8 @@ FILTERS_MAX = 10
 """Maximum number of filters of a mapping. AWS allows five, and ten on request."""
 AGE_S_MIN = 60
 """Minimum of MaximumRecordAgeInSeconds. It can also be -1, which means no limit."""
+_MSK_CONFIG, _SELF_MANAGED_CONFIG = "AmazonManagedKafkaEventSourceConfig", "SelfManagedKafkaEventSourceConfig"
+_MSK_ARN = re.compile(r"arn:aws[a-z-]*:kafka:[a-z0-9-]+:\d{12}:cluster/\S{1,200}")
 
 
 def create_mapping(
@@ -320,12 +324,13 @@ def create_mapping(
 
     `topics` are the existing topics, `servers` the addresses of the bus.
     """
+    event_source_arn = _parse_event_source_arn(body)
     if not body.get("Topics"):
         raise invalid_parameter_error("Topics: expected the name of a single topic")
     [topic] = body["Topics"]
     if topic not in topics:
         raise invalid_parameter_error(f"Topics: topic {topic!r} does not exist")
-    group = body.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId") or uuid
+    group = _get_consumer_group(body) or uuid
     position = body.get("StartingPosition")
     if position is None:
         raise invalid_parameter_error("StartingPosition: expected TRIM_HORIZON, LATEST or AT_TIMESTAMP")
@@ -346,6 +351,7 @@ def create_mapping(
         starting_timestamp_ms=now_ms if position == "LATEST" else stamp_ms,
         modified_at_ms=now_ms,
         bootstrap_servers=_parse_servers(body.get("SelfManagedEventSource"), servers),
+        event_source_arn=event_source_arn,
     )
     return _apply_settings(mapping, body)
 
@@ -368,8 +374,6 @@ def _to_configuration(request: Request, mapping: EventSourceMappingChanged, stat
         "EventSourceMappingArn": format_mapping_arn(mapping.uuid, request.call.region),
         "FunctionArn": Reference(mapping.function, mapping.qualifier).format_arn(request.call.region),
         "Topics": [mapping.topic],
-        "SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": servers}},
-        "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": mapping.consumer_group},
         "StartingPosition": mapping.starting_position,
         "BatchSize": mapping.batch_size,
         "BisectBatchOnFunctionError": mapping.bisect,
@@ -380,6 +384,12 @@ def _to_configuration(request: Request, mapping: EventSourceMappingChanged, stat
         "State": state or ("Enabled" if mapping.enabled else "Disabled"),
         "StateTransitionReason": "USER_INITIATED",
     }
+    if mapping.event_source_arn:
+        response["EventSourceArn"] = mapping.event_source_arn
+        response[_MSK_CONFIG] = {"ConsumerGroupId": mapping.consumer_group}
+    else:
+        response["SelfManagedEventSource"] = {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": servers}}
+        response[_SELF_MANAGED_CONFIG] = {"ConsumerGroupId": mapping.consumer_group}
     if mapping.starting_position == "AT_TIMESTAMP":
         response["StartingPositionTimestamp"] = mapping.starting_timestamp_ms / 1000
     if mapping.batching_window_s >= 0:
@@ -429,6 +439,26 @@ def _parse_destination(config: Mapping[str, Any]) -> str:
             f"DestinationConfig: expected a topic, for example {KAFKA}orders-failed, found {destination!r}"
         )
     return destination.removeprefix(KAFKA)
+
+
+def _parse_event_source_arn(body: Mapping[str, Any]) -> str:
+    arn: str = body.get("EventSourceArn", "")
+    if arn and not _MSK_ARN.fullmatch(arn):
+        raise invalid_parameter_error(
+            f"EventSourceArn: expected a cluster of MSK, such as {format_kafka_arn('cluster', 'sixfold/1')}, found "
+            f"{arn[:200]}; only topics of this bus can be read"
+        )
+    for member in ("SelfManagedEventSource", _SELF_MANAGED_CONFIG) if arn else (_MSK_CONFIG,):
+        if body.get(member):
+            raise invalid_parameter_error(
+                f"{member}: not allowed {'with' if arn else 'without'} EventSourceArn; omit it"
+            )
+    return arn
+
+
+def _get_consumer_group(body: Mapping[str, Any]) -> str:
+    config = body.get(_MSK_CONFIG if body.get("EventSourceArn") else _SELF_MANAGED_CONFIG, {})
+    return str(config.get("ConsumerGroupId", ""))
 
 
 def _parse_servers(source: Mapping[str, Any] | None, servers: str) -> list[str]:
@@ -499,7 +529,7 @@ async def create_event_source_mapping(request: Request) -> Result:
     await request.authorize("*", context=_build_context(reference))
     function = _get_target(request, reference)
     await _authorize_topics(request, parameters.get("Topics", ()))
-    if group := parameters.get("SelfManagedKafkaEventSourceConfig", {}).get("ConsumerGroupId"):
+    if group := _get_consumer_group(parameters):
         await request.authorize(format_kafka_arn("group", group), action="kafka-cluster:AlterGroup")
     mapping = create_mapping(
         parameters,
@@ -568,8 +598,8 @@ async def list_event_source_mappings(request: Request) -> Result:
     """Implements ListEventSourceMappings. A function's name without a qualifier selects all its mappings."""
     await request.authorize("*")
     mappings = await _read_mappings(request.process)
-    if "EventSourceArn" in request.parameters:  # no mapping has one
-        mappings = {}
+    if arn := request.parameters.get("EventSourceArn"):
+        mappings = {identifier: mapping for identifier, mapping in mappings.items() if mapping.event_source_arn == arn}
     if "FunctionName" in request.parameters:
         reference = get_reference(request)
         mappings = {

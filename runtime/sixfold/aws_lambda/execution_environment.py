@@ -3,7 +3,7 @@
 If no process is free for a call, a new one is started. It is kept for further calls, and ends when it has been idle for
 `IDLE_TIMEOUT_S`. If a call exceeds its time limit, its process is killed. A timeout, an exit or a crash counts as a
 failed attempt. The handler's output goes to the standard output and error of the parent. Each process runs
-`bootstrap.py`.
+`bootstrap.py`, and has a home and temporary directory that is deleted at its end.
 """
 
 from __future__ import annotations
@@ -15,15 +15,18 @@ import functools
 import itertools
 import json
 import os
+import site
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from sixfold import errors
+from sixfold.files.temporary import reserve_directory
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.process import Process
 from sixfold.worker.executor import START_TIMEOUT_S, ChildExitedError, ChildProcess
@@ -58,19 +61,63 @@ class Configuration:
     region: str = REGION
 
 
+class ExceededLimit(NamedTuple):
+    """Why a process was killed."""
+
+    reason: str
+    is_memory: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class Interpreter:
-    """How the processes of handlers are started, if not like this process."""
+    """How the process of one execution environment is started."""
 
     command: tuple[str, ...]
     """Ends with Python, so that its arguments can be appended."""
     environment: Mapping[str, str] = field(repr=False)
     directory: Path
-    """The working directory. Modules are searched here first."""
-    enforce_memory_limit: Callable[[int], Awaitable[str]] | None = None
-    """Watches the process with this id. Returns the reason if it kills the process."""
+    """The working directory."""
+    task_root: Path
+    """The directory of the code, as the process sees it."""
+    module_path: Sequence[str]
+    """Modules are searched here first."""
+    enforce_limits: Callable[[int], Awaitable[ExceededLimit]] | None = None
+    """Watches the process with this id. Returns if it kills the process."""
     on_output: Callable[[bytes], None] | None = None
     """Gets the output instead of the parent's standard output and error."""
+
+
+InterpreterOpener = Callable[[Configuration], contextlib.AbstractAsyncContextManager[Interpreter]]
+"""Prepares an execution environment. The block ends after its process."""
+
+
+@contextlib.asynccontextmanager
+async def _open_local_interpreter(function: Configuration) -> AsyncIterator[Interpreter]:
+    """Yields an interpreter like this process, with a home and temporary directory of its own."""
+    async with reserve_directory(Path(tempfile.gettempdir()), "sixfold-lambda-") as home:
+        # The user's credentials for AWS and the user's packages stay available.
+        _link_aws_directory(home)
+        yield Interpreter(
+            command=(sys.executable,),
+            environment={**os.environ, "HOME": str(home), "TMPDIR": str(home), "PYTHONUSERBASE": site.getuserbase()},
+            directory=Path(),
+            task_root=_find_task_root(function.handler),
+            module_path=sys.path,
+        )
+
+
+def _link_aws_directory(home: Path) -> None:
+    if os.path.isdir(aws_dir := os.path.expanduser("~/.aws")):
+        (home / ".aws").symlink_to(aws_dir)
+
+
+def _find_task_root(handler: HandlerReference) -> Path:
+    """Returns the directory that has the handler's module, or its outermost package."""
+    if handler.file is None:
+        return Path.cwd()
+    file = Path(handler.file).absolute()
+    depth = handler.module.count(".") + (file.stem == "__init__")
+    return file.parents[min(depth, len(file.parents) - 1)]
 
 
 def find_handler_reference(handler: Callable[[Any, Any], Any], is_wrapper: Callable[[Any], bool]) -> HandlerReference:
@@ -115,6 +162,15 @@ IDLE_TIMEOUT_S = 300.0
 """How long an idle process is kept."""
 REPLY_BYTES_MAX = 64 * 1024 * 1024
 """A process that announces a larger reply is killed. Smaller replies above Lambda's limit get Lambda's error."""
+_DEFAULT_VARIABLES = {
+    "LANG": "C.UTF-8",  # many machines lack AWS's en_US.UTF-8
+    "TZ": ":UTC",
+    "AWS_XRAY_CONTEXT_MISSING": "LOG_ERROR",
+    "AWS_XRAY_DAEMON_ADDRESS": "127.0.0.1:2000",
+    # AWS's tracing libraries see LAMBDA_TASK_ROOT, and would look for the X-Ray daemon.
+    "AWS_XRAY_SDK_ENABLED": "false",
+    "POWERTOOLS_TRACE_DISABLED": "true",
+}
 
 
 def format_arn(name: str, region: str = REGION) -> str:
@@ -163,28 +219,54 @@ def _format_qualified_name(cls: type) -> str:
 class ExecutionEnvironment:
     """A child process that runs the handler of one Lambda function, one call at a time."""
 
-    def __init__(self, configuration: Configuration, log_stream: str, interpreter: Interpreter | None) -> None:
+    def __init__(self, configuration: Configuration, log_stream: str) -> None:
         self._function = configuration
-        self._interpreter = interpreter
         self._log_stream = log_stream
-        self._memory_limit: asyncio.Future[str] | None = None
-        self._closing: asyncio.Future[Any] | None = None
+        self._interpreter: Interpreter
+        self._limits: asyncio.Future[ExceededLimit] | None = None
         self._log: Callable[[bytes], None] | None = None
         self.process = ChildProcess(configuration.name, self._on_output, reply_bytes_max=REPLY_BYTES_MAX)
+        self.cleanup: asyncio.Task[None] | None = None
+        """Ends when the process has ended and its files are deleted; None until the process has started."""
 
-    async def start(self) -> None:
+    async def start(self, open_interpreter: InterpreterOpener) -> None:
         """Starts the process and imports the handler.
 
         Raises HandlerLoadError if the handler cannot be imported, HandlerError if its module raised another error, and
         ChildExitedError if the process ended.
         """
-        function, handler = self._function, self._function.handler
-        interpreter = self._interpreter or Interpreter(
-            command=(sys.executable,), environment=os.environ, directory=Path()
-        )
-        environment = interpreter.environment
-        # LAMBDA_TASK_ROOT is omitted, because AWS's tracing libraries would then look for the X-Ray daemon.
-        variables = {
+        handler = self._function.handler
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                interpreter = self._interpreter = await stack.enter_async_context(open_interpreter(self._function))
+                await self.process.start(
+                    (*interpreter.command, *ARGUMENTS), self._build_variables(), interpreter.directory
+                )
+                if interpreter.enforce_limits is not None:
+                    self._limits = asyncio.ensure_future(interpreter.enforce_limits(self.process.pid))
+                    stack.callback(self._limits.cancel)
+                self.cleanup = asyncio.create_task(self._close_after_exit(stack.pop_all()))
+            path = interpreter.module_path
+            setup = {"module": handler.module, "attribute": handler.attribute, "file": handler.file, "path": path}
+            async with asyncio.timeout(START_TIMEOUT_S):
+                if failure := await self._request(msgspec.json.encode(setup)):
+                    raise rebuild_error(json.loads(failure))
+        except BaseException:
+            self.process.kill()
+            raise
+
+    async def _close_after_exit(self, stack: contextlib.AsyncExitStack) -> None:
+        async with stack:
+            await self.process.closed.wait()
+
+    def _build_variables(self) -> dict[str, str]:
+        """Source: AWS Lambda Developer Guide, "Defined runtime environment variables"."""
+        function, environment = self._function, self._interpreter.environment
+        region = environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")
+        return {
+            **_DEFAULT_VARIABLES,
+            **({"AWS_DEFAULT_REGION": region} if region else {}),  # otherwise boto3 takes it from ~/.aws/config
+            **environment,
             "AWS_EXECUTION_ENV": f"AWS_Lambda_python{sys.version_info.major}.{sys.version_info.minor}",
             "AWS_LAMBDA_FUNCTION_MEMORY_SIZE": str(function.memory_mb),
             "AWS_LAMBDA_FUNCTION_NAME": function.name,
@@ -192,25 +274,11 @@ class ExecutionEnvironment:
             "AWS_LAMBDA_INITIALIZATION_TYPE": "on-demand",
             "AWS_LAMBDA_LOG_GROUP_NAME": f"/aws/lambda/{function.name}",
             "AWS_LAMBDA_LOG_STREAM_NAME": self._log_stream,
-            "AWS_REGION": environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION") or REGION,
-            "_HANDLER": f"{handler.module}.{handler.attribute}",
+            "AWS_REGION": region or REGION,
+            "LAMBDA_RUNTIME_DIR": str(Path(__file__).parent),
+            "LAMBDA_TASK_ROOT": str(self._interpreter.task_root),
+            "_HANDLER": f"{function.handler.module}.{function.handler.attribute}",
         }
-        path = sys.path if self._interpreter is None else [str(interpreter.directory)]
-        setup = {"module": handler.module, "attribute": handler.attribute, "file": handler.file, "path": path}
-        try:
-            await self.process.start(
-                (*interpreter.command, *ARGUMENTS), {**environment, **variables}, interpreter.directory
-            )
-            if interpreter.enforce_memory_limit is not None:
-                limit = self._memory_limit = asyncio.ensure_future(interpreter.enforce_memory_limit(self.process.pid))
-                self._closing = asyncio.ensure_future(self.process.closed.wait())
-                self._closing.add_done_callback(lambda _: limit.cancel())
-            async with asyncio.timeout(START_TIMEOUT_S):
-                if failure := await self._request(msgspec.json.encode(setup)):
-                    raise rebuild_error(json.loads(failure))
-        except BaseException:
-            self.process.kill()
-            raise
 
     async def invoke(
         self, payload: bytes, request_id: str, client_context: Any, log: Callable[[bytes], None] | None, qualifier: str
@@ -245,16 +313,17 @@ class ExecutionEnvironment:
         try:
             return await self.process.request(message)
         except ChildExitedError as error:
-            limit = self._memory_limit
+            limit = self._limits
             if limit is None or not limit.done() or limit.cancelled():
                 raise
-            reason = f"{self._function.name} {limit.result()}"
-            raise _create_error_class("Runtime.OutOfMemory", "lambda", HandlerError, False)(reason) from error
+            reason = f"{self._function.name} {limit.result().reason}"
+            error_type = "Runtime.OutOfMemory" if limit.result().is_memory else "Runtime.ExitError"
+            raise _create_error_class(error_type, "lambda", HandlerError, False)(reason) from error
 
     def _on_output(self, descriptor: int, data: bytes) -> None:
         if self._log is not None:
             self._log(data)
-        if self._interpreter is not None and self._interpreter.on_output is not None:
+        if self._interpreter.on_output is not None:
             self._interpreter.on_output(data)
             return
         stream = sys.stdout if descriptor == 1 else sys.stderr
@@ -270,9 +339,9 @@ class ExecutionEnvironment:
 class ExecutionEnvironments:
     """The pool of handler processes that one Sixfold process has started."""
 
-    def __init__(self, process: Process, interpreter: Interpreter | None = None) -> None:
+    def __init__(self, process: Process, open_interpreter: InterpreterOpener = _open_local_interpreter) -> None:
         self._process = process
-        self._interpreter = interpreter
+        self._open_interpreter = open_interpreter
         self._numbers = itertools.count(1)
         self._free: dict[Configuration, list[ExecutionEnvironment]] = {}
         """Free processes. The last used one is at the end."""
@@ -315,20 +384,26 @@ class ExecutionEnvironments:
         return result
 
     async def close(self) -> None:
-        """Kills all processes."""
+        """Kills all processes, and deletes their files."""
         for handle in self._idle_timers.values():
             handle.cancel()
         for environment in self._all:
             environment.process.kill()
-        for environment in self._all:
-            await environment.process.closed.wait()
+        if cleanups := [environment.cleanup for environment in self._all if environment.cleanup]:
+            await asyncio.wait(cleanups)
 
     async def _start_environment(self, function: Configuration) -> ExecutionEnvironment:
         day = datetime.datetime.fromtimestamp(self._process.clock.now(), datetime.UTC).strftime("%Y/%m/%d")
         stream = f"{day}/[{function.version}]{self._process.name}-{os.getpid()}-{next(self._numbers)}"
-        environment = ExecutionEnvironment(function, stream, self._interpreter)
-        self._all = {other for other in self._all if not other.process.closed.is_set()} | {environment}
-        await environment.start()
+        environment = ExecutionEnvironment(function, stream)
+        self._all.add(environment)
+        try:
+            await environment.start(self._open_interpreter)
+        finally:
+            if environment.cleanup is None:
+                self._all.remove(environment)
+            else:
+                environment.cleanup.add_done_callback(lambda _: self._all.remove(environment))
         return environment
 
     def _acquire(self, function: Configuration) -> ExecutionEnvironment | None:

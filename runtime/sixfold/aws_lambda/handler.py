@@ -42,17 +42,17 @@ if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import ExecutionEnvironments
     from sixfold.context import BatchContext
 
-# The event that Lambda passes for records of a self-managed Kafka cluster. Free of I/O.
-# Source: AWS Lambda Developer Guide, "Using Lambda with self-managed Apache Kafka", example event.
+# The event that Lambda passes for records of a Kafka cluster. Free of I/O.
+# Source: AWS Lambda Developer Guide, "Using Lambda with self-managed Apache Kafka" and "… with Amazon MSK".
 
-SOURCE = "SelfManagedKafka"
+SOURCE, MSK_SOURCE = "SelfManagedKafka", "aws:kafka"
 
 
-def to_kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[str, Any]:
+def to_kafka_event(records: Iterable[Record], bootstrap_servers: str, event_source_arn: str = "") -> dict[str, Any]:
     """Converts records to Lambda's Kafka event, grouped by `topic-partition`.
 
     Keys and values are base64; header values are lists of signed bytes, as in Java. A record without a key has no
-    `key`, and a tombstone has no `value`.
+    `key`, and a tombstone has no `value`. With `event_source_arn`, the event has the form of Amazon MSK.
     """
     grouped: dict[str, list[dict[str, Any]]] = {}
     for record in records:
@@ -69,7 +69,10 @@ def to_kafka_event(records: Iterable[Record], bootstrap_servers: str) -> dict[st
             item["value"] = base64.b64encode(record.value).decode()
         item["headers"] = [{name: _to_signed_bytes(data or b"")} for name, data in record.headers]
         grouped.setdefault(format_partition_name(record), []).append(item)
-    return {"eventSource": SOURCE, "bootstrapServers": bootstrap_servers, "records": grouped}
+    source = (
+        {"eventSource": MSK_SOURCE, "eventSourceArn": event_source_arn} if event_source_arn else {"eventSource": SOURCE}
+    )
+    return {**source, "bootstrapServers": bootstrap_servers, "records": grouped}
 
 
 def format_partition_name(record: Record) -> str:
@@ -193,6 +196,8 @@ class LambdaFunction(Function[Any, Any]):
     """Name of the function for the handler and AWS's clients. `name` differs if an event source mapping calls it."""
     memory_mb: int = MEMORY_MB
     report_failures: bool = True
+    event_source_arn: str = ""
+    """The cluster of Amazon MSK that an event source mapping names."""
 
     @functools.cached_property
     def configuration(self) -> Configuration:
@@ -294,6 +299,7 @@ def with_event_source(
     on_failure: str,
     report_failures: bool,
     concurrency: int,
+    event_source_arn: str,
 ) -> LambdaFunction:
     """Returns a copy of `function` that consumes `topic` with the consumer group `group`, for an event source mapping.
 
@@ -310,6 +316,7 @@ def with_event_source(
         on_failure=on_failure,
         report_failures=report_failures,
         concurrency=concurrency,
+        event_source_arn=event_source_arn,
     )
 
 
@@ -335,7 +342,9 @@ async def _call(records: Sequence[Record], ctx: BatchContext) -> None:
 
 def encode_batch(records: Sequence[Record], ctx: BatchContext) -> bytes:
     """Returns Lambda's event for a batch, as JSON."""
-    return msgspec.json.encode(to_kafka_event(records, format_bootstrap_servers(ctx.process.bus_url)))
+    assert isinstance(ctx.function, LambdaFunction)
+    servers = format_bootstrap_servers(ctx.process.bus_url)
+    return msgspec.json.encode(to_kafka_event(records, servers, ctx.function.event_source_arn))
 
 
 def apply_response(response: bytes, records: Sequence[Record], ctx: BatchContext) -> None:

@@ -161,7 +161,7 @@ def _remove() -> None:
         logging.getLogger().removeHandler(handler)
 
 
-RESULT_BYTES_MAX = 6 * 1024 * 1024
+RESULT_BYTES_MAX = 6 * 1024 * 1024 + 100
 """Lambda's limit for the result of a function."""
 
 

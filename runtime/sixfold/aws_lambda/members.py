@@ -24,7 +24,7 @@ _MAPPING = (
 )
 _SOURCE = (
     "Topics SelfManagedEventSource.Endpoints SelfManagedKafkaEventSourceConfig.ConsumerGroupId StartingPosition "
-    "StartingPositionTimestamp"
+    "StartingPositionTimestamp EventSourceArn AmazonManagedKafkaEventSourceConfig.ConsumerGroupId"
 )
 _SUPPORTED = {
     "CreateFunction": f"{_CONFIGURATION} Code.ZipFile Architectures Publish Tags",
@@ -63,6 +63,7 @@ DEFAULTS: Mapping[str, object] = {
     "LoggingConfig.LogFormat": "Text",
     "ParallelizationFactor": 1,
     "SelfManagedKafkaEventSourceConfig.ConsumptionMode": "Stream",
+    "AmazonManagedKafkaEventSourceConfig.ConsumptionMode": "Stream",
 }
 """The defaults that are not empty, zero or false."""
 _ADVICE = {
@@ -71,7 +72,6 @@ _ADVICE = {
     "Layers": "put their files into the archive",
     "DeadLetterConfig": "failed asynchronous invocations are kept; see `sixfold dlq list`",
     "DestinationConfig": "only OnFailure is supported",
-    "EventSourceArn": "only topics of this bus can be read; use SelfManagedEventSource",
     "SourceAccessConfigurations": "a mapping uses the system's own connection to the bus; omit it",
 }
 _LOCAL_REGION = re.compile(r"\Aarn:aws:lambda:local:")

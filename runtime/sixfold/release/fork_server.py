@@ -15,6 +15,7 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 from collections.abc import Collection
 from typing import NamedTuple, NoReturn
 
@@ -122,6 +123,7 @@ def _serve(host: socket.socket) -> spawn.ForkRequest | None:
             for descriptor in children:
                 os.close(descriptor)
             forkserver.prepare_process(request, descriptors)
+            tempfile.tempdir = None  # the import may have cached the fork server's directory
             return request
         for descriptor in descriptors:
             os.close(descriptor)

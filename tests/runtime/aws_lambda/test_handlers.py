@@ -7,6 +7,7 @@ import json
 import os
 import re
 import sys
+import tempfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -86,6 +87,8 @@ async def test_a_handler_gets_the_kafka_event_and_the_context_of_lambda() -> Non
     assert environment["AWS_LAMBDA_FUNCTION_MEMORY_SIZE"] == "256"
     assert environment["AWS_LAMBDA_LOG_STREAM_NAME"] == context["log_stream_name"]
     assert environment["_HANDLER"].endswith("lambda_handlers.report_arguments")
+    assert f"{environment['LAMBDA_TASK_ROOT']}/tests/support/lambda_handlers.py" == lambda_handlers.__file__
+    assert environment["HOME"] == environment["TMPDIR"]
 
 
 @pytest.mark.slow
@@ -124,12 +127,17 @@ asyncio.run(invoke.call(lambda_function(endless), b"{}", process=process, reques
 """
 
 
-async def test_the_process_of_a_handler_ends_with_its_parent() -> None:
+async def test_the_process_of_a_handler_ends_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
     parent = await asyncio.create_subprocess_exec(sys.executable, "-c", PARENT)
     [pid] = await eventually(read_messages, "the handler is called")
     parent.kill()
     await parent.wait()
     await eventually(lambda: not leftovers.is_alive(pid), "the handler's process has ended", 10)
+    assert len(os.listdir(tmp_path)) > 1
+    await run_to_dead_letters(lambda_function(lambda_handlers.values, topics="orders"), order(1))
+    assert os.listdir(tmp_path) == ["told"], "the next process deletes its files"
 
 
 async def test_a_handler_must_be_importable() -> None:

@@ -14,16 +14,18 @@ from unittest import mock
 import pytest
 from tests.runtime.aws_lambda.conftest import LambdaGateway
 from tests.runtime.aws_lambda.invoked_app import echo, worked
+from tests.support import lambda_handlers
 from tests.support.handler_messages import read_messages
 from tests.support.waiting import eventually
 
-from sixfold.aws_lambda import event_source_mappings, members
+from sixfold.aws_lambda import event_source_mappings, lambda_function, members
 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner, build_function
 from sixfold.bus import NewRecord, TopicSpec
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
 from sixfold.errors import DeclarationError
 from sixfold.gateway.aws import parser, service
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.testing import Harness
 from sixfold.worker import dead_letters, runner
 from sixfold.worker.settings import DEFAULT
 
@@ -32,6 +34,7 @@ BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"
 FAILED = {"OnFailure": {"Destination": "kafka://failed"}}
 FILTERED = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
 CREATE = "create_event_source_mapping"
+MSK = "arn:aws:kafka:eu-north-1:123456789012:cluster/orders/1"
 
 
 def create_mapping(**fields: Any) -> Any:
@@ -51,7 +54,9 @@ def create_mapping(**fields: Any) -> Any:
     [
         ({"Topics": ["orders", "more"]}, "'topics'"),
         ({"Topics": ["nothing"]}, "topic 'nothing' does not exist"),
-        ({"EventSourceArn": "arn:aws:kafka:eu-north-1:123456789012:cluster/x"}, "EventSourceArn"),
+        ({"EventSourceArn": "arn:aws:sqs:eu-north-1:123456789012:x"}, "expected a cluster of MSK"),
+        ({"EventSourceArn": MSK, "SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "x"}}, "not allowed with "),
+        ({"AmazonManagedKafkaEventSourceConfig": {"ConsumerGroupId": "x"}}, "not allowed without"),
         ({"SelfManagedEventSource": {"Endpoints": {"KAFKA_BOOTSTRAP_SERVERS": ["c:9092"]}}}, "a:9092,b:9092"),
         ({"SelfManagedKafkaEventSourceConfig": {"ConsumerGroupId": "x" * 201}}, "consumerGroupId"),
         ({"StartingPosition": "AT_TIMESTAMP"}, "StartingPositionTimestamp"),
@@ -178,6 +183,23 @@ async def run_mappings(served: LambdaGateway) -> AsyncIterator[None]:
 
 def order(n: int) -> NewRecord:
     return NewRecord("orders", json.dumps({"n": n}).encode())
+
+
+async def test_a_mapping_with_the_arn_of_a_cluster_delivers_the_event_of_msk(served: LambdaGateway) -> None:
+    await served.bus.create_topics([TopicSpec(name="orders", partitions=1)])
+    source: dict[str, Any] = {"EventSourceArn": MSK, "AmazonManagedKafkaEventSourceConfig": {"ConsumerGroupId": "mine"}}
+    await served.call(CREATE, FunctionName="echo", **BODY)
+    await served.call(CREATE, FunctionName="worked", **BODY, **source)
+    [listed] = (await served.call("list_event_source_mappings", EventSourceArn=MSK))["EventSourceMappings"]
+    assert source.items() <= listed.items()
+    assert "SelfManagedEventSource" not in listed
+
+    function = build_function(create_mapping(**source), lambda_function(lambda_handlers.report_arguments))
+    async with Harness(function, topics=[TopicSpec(name="orders", partitions=1)]) as harness:
+        await harness.publish_records(order(1))
+        await harness.until_idle()
+    [call] = read_messages()
+    assert (call["event"]["eventSource"], call["event"]["eventSourceArn"]) == ("aws:kafka", MSK)
 
 
 async def test_a_mapping_runs_and_follows_its_changes(served: LambdaGateway) -> None:

@@ -83,6 +83,11 @@ async def test_code_sees_only_the_core_and_the_extras_that_it_names(process: Pro
     assert await run(process, handler, source) == "sixfold msgspec boto3"
 
 
+async def test_a_package_finds_its_own_metadata(process: Process) -> None:
+    version = await lock(process, {"pyproject.toml": '[project]\nname = "My-Shop"\nversion = "1.2"', "src/shop.py": ""})
+    assert await run(process, version, "from importlib import metadata; print(metadata.version('my_shop'))") == "1.2"
+
+
 async def test_packages_are_compiled_shared_and_can_replace_those_of_the_core(process: Process) -> None:
     files: dict[str, str | bytes] = {
         **build_wheel("greeting", "1.0", ["cronsim", "sixfold"], {"more.pth": "more", "more/nested.py": ""}),

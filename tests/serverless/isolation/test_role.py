@@ -8,7 +8,7 @@ import pytest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call
 from tests.functions.kms.local_system import System, document
-from tests.serverless.isolation.launches import NAME, TRUST, create_role, create_version, start_probe
+from tests.serverless.isolation.launches import ID, NAME, TRUST, create_role, create_version, start_probe
 from tests.support.waiting import eventually
 
 from sixfold.credentials import Principal
@@ -16,7 +16,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import credential_files, policy_check
-from sixfold_functions.serverless.isolation import role
+from sixfold_functions.serverless.isolation import role, variables
 
 IDENTIFY = "import boto3; result = boto3.client('sts').get_caller_identity()['Arn']"
 ENCRYPT_FIELD = """
@@ -85,6 +85,35 @@ async def test_a_version_has_the_renewed_credentials_of_its_role(
             return bool(await probe.run(read_expiry) >= first_expiry_s + 1800)
 
         await eventually(is_renewed, "the credentials are renewed")
+
+
+@pytest.mark.slow
+async def test_the_role_goes_only_to_the_gateway_and_own_keys_go_to_aws(system: System) -> None:
+    await system.create_key()
+    configuration = await create_role(system, {"Effect": "Allow", "Action": "kms:GenerateDataKey", "Resource": "*"})
+    async with start_probe(system.process, await create_version(system.process, **configuration)) as probe:
+        endpoints = f"import boto3; result = [boto3.client(name).meta.endpoint_url for name in {policy_check.SERVICES}]"
+        assert set(await probe.run(endpoints)) == {system.url}
+        for request in (
+            "client('dynamodb').list_tables()",
+            "client('s3').list_objects_v2(Bucket='orders')",
+            "client('sqs').list_queues()",
+        ):
+            assert "set-aws-access-key-id-to-call-aws" in await probe.run(f"boto3.{request}")
+        other = "boto3.Session(profile_name='aws', aws_access_key_id='a', aws_secret_access_key='b').client('kms')"
+        assert await probe.run(f"result = {other}.meta.endpoint_url") == "https://kms.local.amazonaws.com"
+
+    keys = {"AWS_ACCESS_KEY_ID": "AKIAOWN", "AWS_SECRET_ACCESS_KEY": "own", "AWS_DEFAULT_REGION": "eu-north-1"}
+    encrypted = await variables.encrypt_variables(system.process, ID, keys, application=NAME)
+    version = await create_version(system.process, **configuration, encrypted_variables=encrypted)
+    async with start_probe(system.process, version) as probe:
+        assert await probe.run("import boto3; result = boto3.Session().get_credentials().access_key") == "AKIAOWN"
+        for name in ("dynamodb", "kms"):
+            endpoint = await probe.run(f"result = boto3.client('{name}').meta.endpoint_url")
+            assert endpoint == f"https://{name}.eu-north-1.amazonaws.com"
+        identify = IDENTIFY.replace("boto3.", "boto3.Session(profile_name='sixfold').")
+        assert await probe.run(identify) == f"arn:aws:sts::000000000000:assumed-role/worker/{NAME}"
+        assert await probe.run(ENCRYPT_FIELD) == 32
 
 
 @pytest.mark.slow

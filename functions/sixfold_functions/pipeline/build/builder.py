@@ -27,7 +27,7 @@ from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
-from sixfold_functions import process_memory, sandbox
+from sixfold_functions import disk_usage, process_memory, sandbox
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, permission
 from sixfold_functions.pipeline.build import (
@@ -493,8 +493,8 @@ class Build:
     def _check_disk(self, shell: Shell | None) -> None:
         """Raises BuildError if a disk limit is exceeded. `shell` is None after the commands have ended."""
         bytes_max = self._options.disk_mb * _MIB
-        used_bytes = directories.measure_size(self._files, bytes_max) + (
-            processes.measure_unlinked_bytes(shell.list_processes()) if shell else 0
+        used_bytes = disk_usage.measure_size(self._files, bytes_max) + (
+            disk_usage.measure_unlinked_bytes(shell.list_processes()) if shell else 0
         )
         prefix = f"{self._activity} was stopped: " if shell else ""
         if used_bytes > bytes_max:

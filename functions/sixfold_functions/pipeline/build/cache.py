@@ -17,7 +17,7 @@ from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.files.private_files import PrivateFileError
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process
-from sixfold_functions import sandbox
+from sixfold_functions import disk_usage, sandbox
 from sixfold_functions.git.client import GitError, GitRepositories
 from sixfold_functions.pipeline.build import directories
 from sixfold_functions.pipeline.build.logs import BuildLog
@@ -146,7 +146,7 @@ class Cache:
         if sources:  # a directory that cannot be read would count as empty
             subprocess.run(["chmod", "-R", "u+rX", "--", *sources.values()], check=True, capture_output=True)
         size = sum(
-            directories.measure_size(source, BYTES_MAX) if source.is_dir() else source.stat().st_size
+            disk_usage.measure_size(source, BYTES_MAX) if source.is_dir() else source.stat().st_size
             for source in sources.values()
         )
         if size > BYTES_MAX:

@@ -1,4 +1,4 @@
-"""Manages the directories of builds: where they are, how their size is measured, and when they are deleted.
+"""Manages the directories of builds: where they are, and when they are deleted.
 
 Each run has the directory `<data_dir>/pipeline/builds/<run>/` with the files `log`, `starts`, `tests.json` and
 `result.json`. During the build, the subdirectory `files/` holds the files that the build's commands can change. Nothing
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -25,7 +24,6 @@ RETAINED_BUILDS_MAX = 5000
 RETENTION_BYTES = 2 << 30
 """The logs of builds are deleted, oldest first, beyond this age, this number or this total size."""
 _SCRATCH_RETENTION_S = 24 * 3600
-_BLOCK_BYTES = 4096
 _RUN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -62,25 +60,6 @@ def resolve_within(top: Path, path: Path) -> Path | None:
     except (OSError, RuntimeError, ValueError):  # a loop of links, or a null character
         return None
     return resolved if resolved.is_relative_to(top) and resolved == resolved.resolve() else None
-
-
-def measure_size(directory: Path, bytes_max: int) -> int:
-    """Returns the disk space that a directory's content uses, in bytes. Each entry counts as at least one block.
-
-    Stops counting once the total exceeds `bytes_max`.
-    """
-    total, pending, linked_inodes = 0, [str(directory)], set()
-    while pending and total <= bytes_max:
-        with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
-            for entry in entries:
-                with contextlib.suppress(OSError):  # deleted meanwhile
-                    file_stat = entry.stat(follow_symlinks=False)
-                    total += max(_BLOCK_BYTES, 0 if file_stat.st_ino in linked_inodes else file_stat.st_blocks * 512)
-                    if entry.is_dir(follow_symlinks=False):
-                        pending.append(entry.path)
-                    elif file_stat.st_nlink > 1:
-                        linked_inodes.add(file_stat.st_ino)
-    return total
 
 
 async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -9,7 +9,6 @@ import collections
 import contextlib
 import os
 import signal
-import stat
 from collections.abc import Iterable
 
 from sixfold import platform
@@ -74,19 +73,6 @@ def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
         pids.update(child_pids)
         pending += child_pids
     return sorted(pids)
-
-
-def measure_unlinked_bytes(pids: Iterable[int]) -> int:
-    """Returns the size of the files that the processes hold open but that have no name, such as deleted files."""
-    sizes = {}
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            for name in os.listdir(platform.process_path(pid, "fd")):
-                with contextlib.suppress(OSError):
-                    file_stat = os.stat(platform.process_path(pid, f"fd/{name}"))
-                    if stat.S_ISREG(file_stat.st_mode) and not file_stat.st_nlink:
-                        sizes[file_stat.st_dev, file_stat.st_ino] = file_stat.st_blocks * 512
-    return sum(sizes.values())
 
 
 def _list_pids() -> list[int]:

@@ -32,7 +32,7 @@ from sixfold_functions.serverless.build import commands, installation
 from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.isolation import permissions
 from sixfold_functions.serverless.isolation.launch import open_launch
-from sixfold_functions.serverless.isolation.memory import MemoryLimit
+from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.model import LIVE, CheckResult, Declaration, Version
 
 IMPORT_TIMEOUT_S = 60.0
@@ -183,7 +183,7 @@ async def _run_in_sandbox(
     count = 1 if is_import_only else len(protocol.NAMES)
     access = AccessList(is_read_only=True) if is_import_only else permissions.build_check_access(version, live)
     async with open_launch(process, version, installed, is_temporary=True, access=access) as launch:
-        limit = MemoryLimit(process.clock, version.configuration.memory_mb)
+        limit = Limits(process.clock, version.configuration.memory_mb, launch.limited_directories)
         with (
             tempfile.TemporaryFile() as request_file,
             tempfile.TemporaryFile() as report_file,

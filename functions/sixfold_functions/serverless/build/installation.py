@@ -79,7 +79,10 @@ async def install(process: Process, version: Version) -> Installation:
     path_lines += [] if is_handler else [str(code_dir), str(code_dir / "src")]
 
     async def create(target: Path) -> None:
-        await asyncio.to_thread(_create_environment, target, links, path_lines)
+        site_packages = await asyncio.to_thread(_create_environment, target, links, path_lines)
+        metadata = None if is_handler else await asyncio.to_thread(requirements.read_metadata, code_dir)
+        if metadata and canonicalize_name(metadata.name) not in replaced | _list_names(site_packages):
+            _write_metadata(site_packages, metadata)
 
     name = _format_name("python", sys.executable, sys.version, *map(str, links), *path_lines)
     directories.append(await _create_once(process, f"{name}-{version.code.digest}", create))
@@ -174,7 +177,8 @@ def _check_constraints(lock: Lock, constraints: Iterable[system_packages.Constra
             )
 
 
-def _create_environment(target: Path, links: list[Path], path_lines: list[str]) -> None:
+def _create_environment(target: Path, links: list[Path], path_lines: list[str]) -> Path:
+    """Returns the environment's directory of packages."""
     interpreter = Path(vars(sys)["_base_executable"]).resolve()  # as the module venv; sys.executable may be a copy
     (target / "bin").mkdir(parents=True)
     (target / "bin" / "python").symlink_to(interpreter)
@@ -186,6 +190,15 @@ def _create_environment(target: Path, links: list[Path], path_lines: list[str]) 
     for name, path in {path.name: path for path in (*caches, *links)}.items():
         (site_packages / name).symlink_to(path)
     (site_packages / "version.pth").write_text("".join(f"{line}\n" for line in path_lines))
+    return site_packages
+
+
+def _write_metadata(site_packages: Path, metadata: requirements.Metadata) -> None:
+    """Lets `importlib.metadata` find the project, which is not installed. Source: the PyPA's "Core metadata"."""
+    directory = site_packages / f"{canonicalize_name(metadata.name).replace('-', '_')}-{metadata.version}.dist-info"
+    directory.mkdir()
+    fields = f"Metadata-Version: 2.1\nName: {metadata.name}\nVersion: {metadata.version}\nSummary: {metadata.summary}\n"
+    (directory / "METADATA").write_text(fields, encoding="utf-8")
 
 
 async def _create_once(process: Process, name: str, create: Callable[[Path], Awaitable[None]]) -> Path:

@@ -12,12 +12,13 @@ import sys
 import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.system_packages import SIXFOLD
@@ -69,6 +70,14 @@ class Requirements:
     """If set, `pins` are from this file, and no other version may be installed."""
 
 
+class Metadata(NamedTuple):
+    """The core metadata of the project itself."""
+
+    name: str
+    version: str
+    summary: str
+
+
 class _Project(msgspec.Struct, rename="kebab"):
     dependencies: list[str] = []
     optional_dependencies: dict[str, list[str]] = {}
@@ -116,6 +125,17 @@ def read(directory: Path) -> Requirements:
     return requirements
 
 
+def read_metadata(directory: Path) -> Metadata | None:
+    """Returns what `pyproject.toml` says about the project; None unless it has a valid name and version. Blocks."""
+    try:
+        project = _Reader(directory).read_toml("pyproject.toml")["project"]
+        canonicalize_name(project["name"], validate=True)
+        summary = " ".join(str(project.get("description", "")).split())
+        return Metadata(project["name"].strip(), str(Version(project["version"])), summary)
+    except (BuildError, KeyError, TypeError, ValueError):
+        return None
+
+
 def read_pins(text: str) -> Pins:
     """Returns the hashes in the lines `NAME==VERSION` and `NAME @ URL` of a requirements file."""
     pins: Pins = {}
@@ -153,7 +173,7 @@ class _Reader:
         # Windows PowerShell writes the output of `pip freeze` as UTF-16.
         return data.decode("utf-16" if data.startswith(b"\xff\xfe") else "utf-8-sig", errors="replace")
 
-    def _read_toml(self, name: str) -> dict[str, Any]:
+    def read_toml(self, name: str) -> dict[str, Any]:
         try:
             return tomllib.loads(self._read_text(name))
         except (tomllib.TOMLDecodeError, RecursionError) as error:
@@ -216,7 +236,7 @@ class _Reader:
     def read_pyproject(self, extras: tuple[str, ...]) -> bool:
         """Reads `pyproject.toml` and its lock file. Returns False if it has no table `project`."""
         try:
-            pyproject = msgspec.convert(self._read_toml("pyproject.toml"), _Pyproject)
+            pyproject = msgspec.convert(self.read_toml("pyproject.toml"), _Pyproject)
         except msgspec.ValidationError as error:
             raise BuildError(f"pyproject.toml: {error}") from error
         project = pyproject.project
@@ -242,7 +262,7 @@ class _Reader:
 
     def _read_lock(self, name: str) -> None:
         try:
-            lock = msgspec.convert(self._read_toml(name), _LockFile)
+            lock = msgspec.convert(self.read_toml(name), _LockFile)
         except msgspec.ValidationError as error:
             raise BuildError(f"{name}: {error}; create it again") from error
         self.requirements.lock_file = name

@@ -25,7 +25,7 @@ from sixfold.telemetry import logs
 from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.host.output import Output
 from sixfold_functions.serverless.isolation.launch import Launch, open_launch
-from sixfold_functions.serverless.isolation.memory import MemoryLimit
+from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.model import Version
 
 IDLE_VARIABLE = "SIXFOLD_FORKSERVER_IDLE_TIMEOUT"
@@ -47,7 +47,13 @@ class ForkedChild:
     """A process of a version. The caller of `ForkServer.start` must `close` it."""
 
     def __init__(
-        self, descriptor: int, status: socket.socket, channel: channels.Channel, output: Output, limit: MemoryLimit
+        self,
+        descriptor: int,
+        status: socket.socket,
+        channel: channels.Channel,
+        output: Output,
+        limit: Limits,
+        cleanup: contextlib.AsyncExitStack,
     ) -> None:
         self.pid = platform.read_process_id(descriptor)
         """Its pid outside the sandbox; -1 if it had already ended."""
@@ -55,6 +61,7 @@ class ForkedChild:
         self.output = output
         self.limit = limit
         self._descriptor = descriptor
+        self._cleanup = cleanup
         if self.pid > 0:
             limit.watch(self.pid)
         self._exit = asyncio.create_task(self._wait_for_exit(status), name=f"exit of {self.pid}")
@@ -89,11 +96,12 @@ class ForkedChild:
         return await asyncio.shield(self._exit)
 
     async def close(self) -> None:
-        """Kills the process if it still runs, and closes its channel."""
+        """Kills the process if it still runs, closes its channel, and deletes its temporary directory."""
         with contextlib.suppress(ProcessLookupError):
             self.send_signal(signal.SIGKILL)
         self.channel.close()
-        await self.wait()
+        async with self._cleanup:
+            await self.wait()
 
 
 class ForkServer:
@@ -106,7 +114,7 @@ class ForkServer:
         server: spawn.ChildProcess,
         channel: socket.socket,
         log_dir: Path,
-        limit: MemoryLimit,
+        limit: Limits,
     ) -> None:
         self.launch = launch
         self.module_file = module_file
@@ -130,38 +138,41 @@ class ForkServer:
         Its output goes to the log `name`. It gets `descriptors`, each with its number in the variable of that name.
         Raises StartError and OSError.
         """
-        request = spawn.ForkRequest(
-            name=name,
-            command=("sixfold", name),
-            module=entry,
-            arguments=(msgspec.json.encode(argument).decode(),),
-            added=dict(variables),
-            removed=(),
-            descriptors=(channels.VARIABLE, *descriptors),
-        )
-        with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
-            status, server_status = _create_socket_pair(own_ends, other_ends)
-            end, child_end = _create_socket_pair(own_ends, other_ends)
-            output = own_ends.enter_context(contextlib.closing(Output(self._log_dir, name)))
-            writer = other_ends.enter_context(output.writer).fileno()
-            passed = [server_status.fileno(), writer, writer, child_end.fileno(), *descriptors.values()]
-            try:
-                async with asyncio.timeout(FORK_TIMEOUT_S):
-                    await self._send(request, passed)
-                    other_ends.close()
-                    await _wait_until_readable(status.fileno())
-                message, received, _, _ = socket.recv_fds(status, len(FORKED), 1)
-            except OSError as error:  # also the timeout
-                self._kill()
-                raise StartError(f"the fork server does not respond: {type(error).__name__} {error}") from error
-            for descriptor in received:
-                os.set_inheritable(descriptor, False)
-                own_ends.callback(os.close, descriptor)
-            if message != FORKED or not received:
-                raise StartError("the fork server has ended or cannot fork; see `sixfold logs forkserver`")
-            forked = ForkedChild(received[0], status, channels.Channel(end), output, self._limit.create_separate())
-            own_ends.pop_all()
-            return forked
+        async with contextlib.AsyncExitStack() as cleanup:
+            directory, visible_path = await cleanup.enter_async_context(self.launch.open_worker_directory())
+            request = spawn.ForkRequest(
+                name=name,
+                command=("sixfold", name),
+                module=entry,
+                arguments=(msgspec.json.encode(argument).decode(),),
+                added={**variables, "TMPDIR": str(visible_path)},
+                removed=(),
+                descriptors=(channels.VARIABLE, *descriptors),
+            )
+            with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
+                status, server_status = _create_socket_pair(own_ends, other_ends)
+                end, child_end = _create_socket_pair(own_ends, other_ends)
+                output = own_ends.enter_context(contextlib.closing(Output(self._log_dir, name)))
+                writer = other_ends.enter_context(output.writer).fileno()
+                passed = [server_status.fileno(), writer, writer, child_end.fileno(), *descriptors.values()]
+                try:
+                    async with asyncio.timeout(FORK_TIMEOUT_S):
+                        await self._send(request, passed)
+                        other_ends.close()
+                        await _wait_until_readable(status.fileno())
+                    message, received, _, _ = socket.recv_fds(status, len(FORKED), 1)
+                except OSError as error:  # also the timeout
+                    self._kill()
+                    raise StartError(f"the fork server does not respond: {type(error).__name__} {error}") from error
+                for descriptor in received:
+                    os.set_inheritable(descriptor, False)
+                    own_ends.callback(os.close, descriptor)
+                if message != FORKED or not received:
+                    raise StartError("the fork server has ended or cannot fork; see `sixfold logs forkserver`")
+                limit = self._limit.create_separate(directory)
+                forked = ForkedChild(received[0], status, channels.Channel(end), output, limit, cleanup.pop_all())
+                own_ends.pop_all()
+                return forked
 
     async def _send(self, request: spawn.ForkRequest, descriptors: list[int]) -> None:
         async with self._requesting:
@@ -201,7 +212,8 @@ async def _open_fork_server(process: Process, version: Version) -> AsyncIterator
                 )
             )
         stack.push_async_callback(_stop_server, server, channel)
-        limit = stack.enter_context(contextlib.closing(MemoryLimit(process.clock, version.configuration.memory_mb)))
+        limit = Limits(process.clock, version.configuration.memory_mb, launch.limited_directories)
+        stack.callback(limit.close)
         limit.watch(server.pid)
         try:
             await _wait_for_import(server, channel, output)

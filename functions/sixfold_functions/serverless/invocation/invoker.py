@@ -39,7 +39,7 @@ from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.catalog import STORE, VERSIONS
 from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.invocation.connection import DISABLED, THROTTLED, UNAVAILABLE
-from sixfold_functions.serverless.isolation import memory
+from sixfold_functions.serverless.isolation import limits
 from sixfold_functions.serverless.isolation.launch import Launch, open_launch
 from sixfold_functions.serverless.isolation.variables import VariablesError
 from sixfold_functions.serverless.model import Application, Version
@@ -73,19 +73,28 @@ class _Sandbox:
             self.launch = await self._stack.enter_async_context(open_launch(process, version, installation))
             log = logs.BoundedFile(process.data_dir / logs.DIRECTORY / f"invoked.{version.application}{logs.SUFFIX}")
             self._stack.callback(log.close)
-            interpreter = Interpreter(
-                command=self.launch.command,
-                environment=self.launch.environment,
-                directory=self.launch.directory,
-                enforce_memory_limit=functools.partial(
-                    memory.enforce_limit, process.clock, memory_mb=version.configuration.memory_mb
-                ),
-                on_output=lambda data: log.write(data.decode(errors="replace")),
-            )
             self._log = log
-            self.environments = ExecutionEnvironments(process, interpreter)
+            self.environments = ExecutionEnvironments(process, self._open_interpreter)
             self._stack.push_async_callback(self.environments.close)
             self._is_open = True
+
+    @contextlib.asynccontextmanager
+    async def _open_interpreter(self, function: Configuration) -> AsyncIterator[Interpreter]:
+        async with self.launch.open_private() as launch:
+            yield Interpreter(
+                command=launch.command,
+                environment=launch.environment,
+                directory=launch.directory,
+                task_root=launch.task_root,
+                module_path=[str(launch.task_root)],
+                enforce_limits=functools.partial(
+                    limits.enforce_limits,
+                    self._process.clock,
+                    memory_mb=function.memory_mb,
+                    directories=launch.limited_directories,
+                ),
+                on_output=lambda data: self._log.write(data.decode(errors="replace")),
+            )
 
     def log_error(self, outcome: Outcome, request_id: str) -> None:
         """Appends the error of a failed call to the function's log, with its traceback."""

@@ -1,18 +1,20 @@
 """Prepares the command line, the environment and the directories with which the processes of a version start.
 
 Each launch has a directory below `LAUNCHES`, with its /tmp and the files that the host keeps current for it. The data
-directory belongs to the application, so that a new version finds the local copies of tables.
+directory belongs to the application, so that a new version finds the local copies of tables. Each worker and each
+execution environment also gets a temporary directory that ends with it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import os
 import sys
-import uuid
-from collections.abc import AsyncIterator, Iterator
+import tempfile
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,11 +22,12 @@ from typing import TYPE_CHECKING
 from sixfold import bus, platform
 from sixfold.bus.acls import AccessList
 from sixfold.files import private_files, system_file
-from sixfold.files.lock import FileLock, LockHeldError
+from sixfold.files.temporary import remove_directory, reserve_directory
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_functions import sandbox
 from sixfold_functions.serverless.isolation import client_settings, role, variables
+from sixfold_functions.serverless.isolation.limits import FILES_MB_MAX, LimitedDirectory
 from sixfold_functions.serverless.model import Version
 
 if TYPE_CHECKING:
@@ -32,6 +35,11 @@ if TYPE_CHECKING:
 
 LAUNCHES = "serverless/launches"
 DATA = "serverless/data"
+TASK_ROOT = Path("/var/task")
+"""Where a handler of Lambda has its code."""
+_TMP = Path("/tmp")  # noqa: S108 (the sandbox's own)
+_TABLES = "tables"
+"""The subdirectory of a data directory with the local copies of Kafka's tables."""
 _SOCKET_DIRECTORY = Path("/run/sixfold-bus")
 _SECRET_CHARS_MIN = 6
 _PASSED_ON = (
@@ -48,7 +56,7 @@ _UNPACK = (
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:
-    """How to start an interpreter for a version. All paths are the same inside and outside the sandbox."""
+    """How to start an interpreter for a version. The code and the data have the same paths in the sandbox."""
 
     command: tuple[str, ...]
     """Ends with the interpreter, so its arguments can be appended."""
@@ -62,6 +70,46 @@ class Launch:
     is_sandboxed: bool
     variables: dict[str, str] = field(repr=False)
     """The version's own variables."""
+    task_root: Path
+    """The code as the processes see it."""
+    temporary: LimitedDirectory
+    """The home and the temporary directory of the processes."""
+    data: LimitedDirectory
+    worker_directories: set[str] = field(repr=False)
+    """The subdirectories of `temporary` that belong to running workers."""
+
+    @property
+    def limited_directories(self) -> tuple[LimitedDirectory, ...]:
+        """All directories to which the processes can write."""
+        return self.temporary, self.data
+
+    @contextlib.asynccontextmanager
+    async def open_private(self) -> AsyncIterator[Launch]:
+        """Yields the same launch with a temporary directory of its own, which is deleted after the block."""
+        shared = self.temporary.path
+        async with _create_directory(shared.parent) as path:
+            yield dataclasses.replace(
+                self,
+                command=tuple(str(path) if part == str(shared) else part for part in self.command),
+                environment=self.environment
+                | ({} if self.is_sandboxed else dict.fromkeys(("HOME", "TMPDIR"), str(path))),
+                temporary=LimitedDirectory(path, "its temporary files"),
+            )
+
+    @contextlib.asynccontextmanager
+    async def open_worker_directory(self) -> AsyncIterator[tuple[LimitedDirectory, Path]]:
+        """Yields a temporary directory for a forked process, and its path in the sandbox. Deletes it after the block."""
+        path = self.temporary.path / f"worker-{os.urandom(4).hex()}"
+        path.mkdir(mode=0o700)
+        self.worker_directories.add(str(path))
+        try:
+            yield LimitedDirectory(path, "its temporary files"), _TMP / path.name if self.is_sandboxed else path
+        finally:
+            # Other workers could replace it by a link while it is deleted, so it leaves the sandbox first.
+            with contextlib.suppress(OSError):  # the launch has ended, and has deleted it
+                async with _create_directory(self.temporary.path.parent) as trash:
+                    path.rename(trash / path.name)
+            self.worker_directories.discard(str(path))
 
     def hide_variables(self, text: str) -> str:
         """Replaces the values of the variables by their names, in an error that the version's code has caused."""
@@ -92,7 +140,8 @@ async def open_launch(
     own_variables = await variables.decrypt_variables(process, version)
     own_variables |= await variables.decrypt_secrets(process, version)
     async with contextlib.AsyncExitStack() as stack:
-        directory = await stack.enter_async_context(_reserve_directory(system_dir / LAUNCHES))
+        private_files.make_directory(system_dir / LAUNCHES)
+        directory = await stack.enter_async_context(reserve_directory(system_dir / LAUNCHES))
         temporary, settings_dir = directory / "tmp", directory / "settings"
         data_dir = directory / "data" if is_temporary else system_dir / DATA / version.application_id
         for path in (temporary, settings_dir, data_dir):
@@ -106,17 +155,18 @@ async def open_launch(
             temporary,
             readable=(installation.code_dir, *installation.readable, settings_dir),
             writable=(data_dir,),
+            tmpfs_bytes=0 if has_bus else FILES_MB_MAX << 20,
             extra_options=(
                 *sandbox.build_shared_memory_options(temporary),
                 *(("--ro-bind", str(owner_socket.parent), str(_SOCKET_DIRECTORY)) if owner_socket else ()),
-                *("--chdir", str(installation.code_dir)),
+                *(("--chdir", str(installation.code_dir)) if has_bus else _build_task_options(installation.code_dir)),
             ),
         )
         if owner_socket and wrapper:
             owner_socket = _SOCKET_DIRECTORY / owner_socket.name
         bus_url = f"embedded:{owner_socket}" if owner_socket else bus_url
 
-        home = "/tmp" if wrapper else str(temporary)  # noqa: S108 (the sandbox's own)
+        home = str(_TMP if wrapper else temporary)
         environment = {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
         environment |= {"PATH": sandbox.search_path(), "HOME": home, "TMPDIR": home}
         environment |= {"SIXFOLD_DATA_DIR": str(data_dir), "SIXFOLD_BUS": bus_url, **installation.variables}
@@ -129,11 +179,18 @@ async def open_launch(
             environment |= await stack.enter_async_context(
                 client_settings.serve_settings(process, settings_dir, own_variables)
             )
-        environment |= await stack.enter_async_context(role.serve_credentials(process, version, settings_dir))
+        else:
+            environment.pop("TZ", None)  # a handler gets Lambda's time zone
+            environment |= {} if wrapper else {"LD_LIBRARY_PATH": _format_library_path(installation.code_dir)}
+        has_aws_keys = "AWS_ACCESS_KEY_ID" in own_variables
+        credentials = role.serve_credentials(process, version, settings_dir, has_aws_keys=has_aws_keys)
+        environment |= await stack.enter_async_context(credentials)
         command = installation.python
         if own_variables:
             environment[_PACKED] = json.dumps(own_variables)
             command = (sys.executable, "-I", "-S", "-c", _UNPACK, *command)
+        worker_directories: set[str] = set()
+        tables = [str(data_dir / _TABLES)] if has_bus else []
         yield Launch(
             command=(*wrapper, *command),
             environment=environment,
@@ -142,35 +199,32 @@ async def open_launch(
             bus_url=bus_url,
             is_sandboxed=bool(wrapper),
             variables=own_variables,
+            task_root=TASK_ROOT if wrapper and not has_bus else installation.code_dir,
+            temporary=LimitedDirectory(temporary, "the /tmp and home directory of its version", worker_directories),
+            data=LimitedDirectory(
+                data_dir, f"its data directory; delete the files that it wrote to {data_dir}", tables
+            ),
+            worker_directories=worker_directories,
         )
 
 
+def _build_task_options(code_dir: Path) -> tuple[str, ...]:
+    """Returns the options of bubblewrap that put a handler's code where Lambda has it."""
+    return (
+        *("--ro-bind", str(code_dir), str(TASK_ROOT)),
+        *("--chdir", str(TASK_ROOT)),
+        *("--setenv", "LD_LIBRARY_PATH", _format_library_path(TASK_ROOT)),
+    )
+
+
+def _format_library_path(task_root: Path) -> str:
+    return f"{task_root}:{task_root}/lib"
+
+
 @contextlib.asynccontextmanager
-async def _reserve_directory(parent: Path) -> AsyncIterator[Path]:
-    """Creates a directory that is deleted after the block. Also deletes those that killed processes have left."""
-    private_files.make_directory(parent)
-    directory = parent / uuid.uuid4().hex
-    with _lock(directory):
-        try:
-            directory.mkdir(mode=0o700)
-            await asyncio.to_thread(_remove_abandoned, parent)
-            yield directory
-        finally:
-            await asyncio.to_thread(sandbox.remove_directory, directory)
-
-
-def _remove_abandoned(parent: Path) -> None:
-    for directory in filter(Path.is_dir, parent.iterdir()):
-        with contextlib.suppress(LockHeldError), _lock(directory):
-            sandbox.remove_directory(directory)
-
-
-@contextlib.contextmanager
-def _lock(directory: Path) -> Iterator[None]:
-    lock = FileLock(directory.with_suffix(".lock"))
-    lock.acquire()
+async def _create_directory(parent: Path) -> AsyncIterator[Path]:
+    directory = Path(tempfile.mkdtemp(dir=parent))
     try:
-        yield
+        yield directory
     finally:
-        lock.path.unlink(missing_ok=True)
-        lock.release()
+        await asyncio.to_thread(remove_directory, directory)

@@ -104,10 +104,13 @@ async def issue_credentials(process: Process, version: Version) -> iam.Credentia
 
 
 @contextlib.asynccontextmanager
-async def serve_credentials(process: Process, version: Version, directory: Path) -> AsyncIterator[dict[str, str]]:
+async def serve_credentials(
+    process: Process, version: Version, directory: Path, *, has_aws_keys: bool
+) -> AsyncIterator[dict[str, str]]:
     """Yields the environment variables with which clients find the role's credentials, which are kept in `directory`.
 
-    Without a role, the variables keep clients from looking for other credentials. Raises RoleError, BusError or OSError.
+    Without a role, the variables keep clients from looking for other credentials. If the version has keys for AWS, its
+    SDKs call AWS, and use the role only in the profile `sixfold`. Raises RoleError, BusError or OSError.
     """
     region = dict.fromkeys(("AWS_REGION", "AWS_DEFAULT_REGION"), version.configuration.region or account.REGION)
     variables = {**region, "AWS_EC2_METADATA_DISABLED": "true", iam.CREDENTIALS_VARIABLE: os.devnull}
@@ -131,4 +134,7 @@ async def serve_credentials(process: Process, version: Version, directory: Path)
     async with iam.serve_credentials(
         process, aws_dir, visible_as=aws_dir, gateway_url=gateway_url, issue=issue, on_error=on_error
     ) as role_variables:
-        yield variables | role_variables | region
+        config_file = directory / "aws-profiles"
+        config_file.write_text(iam.format_profiles(role_variables, gateway_url, is_role_default=not has_aws_keys))
+        role_variables.pop("AWS_CA_BUNDLE", None)  # it would also apply to AWS
+        yield variables | role_variables | region | {"AWS_CONFIG_FILE": str(config_file)}

@@ -32,13 +32,14 @@ BYTES_MAX = 4096
 """AWS's limit for all names and values, as JSON."""
 SERVICE_KEY = "alias/sixfold/serverless"
 RESERVED = frozenset(
-    {"AWS_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SECRET_KEY", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
-    | {"AWS_REGION", "AWS_DEFAULT_REGION", "AWS_EXECUTION_ENV", "LAMBDA_TASK_ROOT", "LAMBDA_RUNTIME_DIR"}
+    {"AWS_ACCESS_KEY", "AWS_SECRET_KEY", "AWS_REGION", "AWS_EXECUTION_ENV", "LAMBDA_TASK_ROOT", "LAMBDA_RUNTIME_DIR"}
     | {f"AWS_LAMBDA_FUNCTION_{name}" for name in ("NAME", "MEMORY_SIZE", "VERSION")}
     | {f"AWS_LAMBDA_{name}" for name in ("INITIALIZATION_TYPE", "LOG_GROUP_NAME", "LOG_STREAM_NAME", "RUNTIME_API")}
     | {"AWS_CONFIG_FILE", "PYTHONHOME", "PYTHONPATH"}
 )
-"""AWS's reserved names, and in the last line those by which a version finds its role and its dependencies."""
+"""AWS's reserved names, and in the last line those by which a version finds its role and its dependencies.
+
+Unlike on AWS, a version may set the keys and the default region with which it calls AWS."""
 TUNABLE = ("SIXFOLD_STOP_TIMEOUT", "SIXFOLD_OPEN_TIMEOUT", "SIXFOLD_CACHED_RUNS")
 """The variables of Sixfold that a version may set, besides its credentials for Kafka."""
 _NAME = re.compile(r"[a-zA-Z][a-zA-Z0-9_]*")

@@ -1,4 +1,4 @@
-"""The memory limit counts what real processes use, and nothing that they only reserve."""
+"""The limits count what real processes use, and nothing that they only reserve."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.conftest import missing
 
 from sixfold import platform
 from sixfold.clock import SystemClock
-from sixfold_functions.serverless.isolation import memory
+from sixfold_functions.serverless.isolation import limits
 
 LIMIT_MB = 64
 HOLD = "import os; data = b'x' * (24 << 20); os.read(0, 1)"
@@ -68,7 +68,28 @@ async def start(source: str, directory: Path) -> asyncio.subprocess.Process:
 )
 async def test_a_process_above_its_limit_is_killed(source: str, tmp_path: Path) -> None:
     child = await start(source, tmp_path)
-    assert await memory.enforce_limit(SystemClock(), child.pid, LIMIT_MB) == "exceeded its memory limit of 64 MB"
+    exceeded = await limits.enforce_limits(SystemClock(), child.pid, LIMIT_MB)
+    assert exceeded.reason == "exceeded its memory limit of 64 MB"
+    await child.communicate(b"\n")
+    assert child.returncode == -9
+
+
+@pytest.mark.parametrize(
+    ("statement", "reason"),
+    [
+        ("for _ in range(1024): _thread.start_new_thread(signal.pause, ())", "1024 processes and threads"),
+        ("os.fork()\nfor _ in range(512): _thread.start_new_thread(signal.pause, ())", "1024 processes and threads"),
+        ("for name in 'ab': open(name, 'wb').write(bytes(600_000))", "1 MB for its files"),
+        ("file = tempfile.TemporaryFile(dir='.'); file.write(bytes(2 << 20))", "1 MB for its files"),
+    ],
+)
+async def test_processes_threads_and_files_are_limited(
+    statement: str, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FILES_MB_MAX", 1)
+    child = await start(f"import _thread, os, signal, tempfile\n{statement}\nos.read(0, 1)", tmp_path)
+    directories = [limits.LimitedDirectory(tmp_path, "its files")]
+    assert (await limits.enforce_limits(SystemClock(), child.pid, 1024, directories)).reason.endswith(reason)
     await child.communicate(b"\n")
     assert child.returncode == -9
 
@@ -79,7 +100,7 @@ async def test_stacks_reserved_addresses_mapped_files_and_forks_do_not_count(tmp
     child, clock = await start(ORDINARY, tmp_path), CountingClock()
     assert child.stdout
     await child.stdout.readline()
-    limit_task = asyncio.create_task(memory.enforce_limit(clock, child.pid, LIMIT_MB))
+    limit_task = asyncio.create_task(limits.enforce_limits(clock, child.pid, LIMIT_MB))
     measured_task = asyncio.create_task(clock.sleeps.acquire())
     await asyncio.wait([limit_task, measured_task], return_when=asyncio.FIRST_COMPLETED)
     limit_task.cancel()
