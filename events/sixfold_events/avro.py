@@ -43,6 +43,8 @@ from sixfold_events.event import (
 Schema = dict[str, Any]
 
 MAGIC = 0
+UNKNOWN_PROBE = "\0 unknown"
+"""A symbol that no Enum has. It shows which member stands for unknown symbols."""
 _PREFIX = struct.Struct(">bI")
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _PRIMITIVES: dict[Any, Any] = {
@@ -243,7 +245,7 @@ def _build_symbols_schema(values: Sequence[Any], path: str, unknown: str | None 
 def _find_unknown_symbol(cls: type[enum.Enum]) -> str | None:
     """Returns the value that the Enum `cls` uses for unknown symbols, through its hook `_missing_`; else None."""
     try:
-        return str(cls("\0 unknown").value)
+        return str(cls(UNKNOWN_PROBE).value)
     except ValueError:
         return None
 

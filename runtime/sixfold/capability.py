@@ -110,6 +110,9 @@ class Capability:
     field_topics: tuple[str, str] | None = None
     """Two topics: the one where processes request the keys for encrypted fields, and the one for the replies. Every
     process with encrypted fields needs access to both."""
+    applications: str | None = None
+    """`module:attribute` of `async def list_applications(process: Process) -> Sequence[sixfold.released.Application]`:
+    the functions and event types that commands and the gateway know without `--app`."""
     security_warning: str | None = None
     """`module:attribute` of `def unprotected() -> str`: a warning about missing security features of this machine, with
     the fix; empty if there are none. `sixfold up` prints it at the start."""

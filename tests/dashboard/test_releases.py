@@ -14,8 +14,10 @@ from tests.functions.kms.local_system import System, run_kms
 from tests.support import browser as browsers
 from tests.support import buses
 
-from sixfold.bus import TopicSpec
+from sixfold.bus import Record, TopicSpec
 from sixfold.clock import now_ms
+from sixfold.worker import dead_letters
+from sixfold.worker.settings import WorkerSettings
 from sixfold_functions.serverless import catalog, changes, client, model
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.catalog import RELEASES, STATUS, STORE
@@ -113,6 +115,44 @@ async def test_the_button_of_a_canary_that_has_taken_over_does_nothing(system: S
     await STORE.write(system.process, RELEASES.put("r-3", finished), changes.put_alias(alias))
     assert (await send(system, "POST", f"pages/{PAGE}", operator, click)).status_code == 409
     assert "Roll shop back to version 2?" in str(await fetch_page(system, PAGE, operator))
+
+
+async def test_pages_show_dead_letters_and_commits_and_redrive_what_a_rollback_has_left(system: System) -> None:
+    operator, entries, bus = sign_token(system), await STORE.read(system.process), system.process.require_bus()
+    bad = entries[catalog.VERSIONS]["shop/3"]
+    function = dead_letters.create_placeholder("charge", ("order.placed",), None)
+    letters = [
+        dead_letters.to_dead_letter(
+            function,
+            Record("order.placed", 0, offset, 0, b"ada", b"{}", []),
+            1,
+            KeyError("price"),
+            settings=WorkerSettings(version=version_id),
+        )
+        for offset, version_id in enumerate([bad.id, "an earlier one", bad.id])
+    ]
+    await bus.create_topics([TopicSpec(name="charge.dlq", partitions=1)])
+    await bus.publish(letters)
+    left = model.LeftLetters(number=3, counts={"charge": 2})
+    rollback = replace(entries[RELEASES]["r-3"], state=ReleaseState.RELEASED, finished_at_ms=1, left_letters=left)
+    handler = model.Application(name="resize", id="b", kind="lambda", created_at_ms=0)
+    await STORE.write(
+        system.process,
+        RELEASES.put("r-3", replace(rollback, is_rollback=True)),
+        catalog.VERSIONS.put("shop/3", replace(bad, code=replace(bad.code, commit="0123abcd" * 5))),
+        changes.put_alias(changes.move_alias(entries, "shop", model.LIVE, 2)),
+        catalog.APPLICATIONS.put("resize", handler),
+    )
+    listed = str(await fetch_page(system, "releases", operator))
+    assert [text for text in ("charge: 3 dead letters", "on demand", "no mapping") if text not in listed] == []
+    content = await fetch_page(system, PAGE, operator)
+    assert [text for text in ("3 dead letters", "Needs attention", "0123abcd") if text not in str(content)] == []
+
+    (
+        await send(system, "POST", f"pages/{PAGE}", operator, {"action": find_actions(content)["Redrive"]})
+    ).raise_for_status()
+    content = await fetch_page(system, PAGE, operator)
+    assert ("1 dead letter" in str(content), "Redrive" in find_actions(content)) == (True, False)
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.dashboard.pages import fetch_page, sign_token
 from tests.serverless import hosts
 from tests.serverless.lambda_cloud import PREFIX, REGION, Cloud, open_cloud, pack
 from tests.support.waiting import eventually
@@ -199,6 +200,11 @@ async def test_a_mapping_that_keeps_failing_shows_it(cloud: Cloud) -> None:
     await cloud.system.bus.publish([NewRecord("orders", b"{}")])
     await wait_for_result(cloud, mapping, "PROBLEM: Function call failed", "stalled")
     assert "Runtime.ImportModuleError" in cloud.read_log()
+
+    async def is_listed() -> bool:
+        return ": stalled" in str(await fetch_page(cloud.system, "releases", sign_token(cloud.system)))
+
+    await eventually(is_listed, "the dashboard shows the mapping")
     await cloud.call("update_function_configuration", **ORDERS, Handler="orders.handler")
     await wait_for_result(cloud, mapping, "OK", "ok")
 

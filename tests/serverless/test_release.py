@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -106,6 +108,53 @@ def test_a_release_takes_over_with_its_state_and_settings_and_is_rolled_back(six
     assert read_audit(sixfold, "shop")[-1] == ("DeleteFunction", "")
 
 
+@pytest.mark.long
+def test_commands_know_a_released_function_and_a_rollback_offers_its_dead_letters(
+    sixfold: Sixfold, tmp_path: Path
+) -> None:
+    desk = Project(sixfold, tmp_path / "desk")
+    desk.file.write_text(systems.format_app("desk", "one").replace('key="key")', 'key="key", type="desk.in")', 1))
+    good = desk.file.read_text()
+    desk.release()
+    desk.file.write_text(good.replace("pass", f"print('about to fail'); {FAIL}"))
+    desk.release()
+    sixfold.run_ok("publish", "desk.in", "--data", '{"key": "ada"}')
+    secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
+    event = {"specversion": "1.0", "id": "1", "source": "/test", "type": "desk.in", "data": {"key": "ada"}}
+    headers = {"authorization": f"Bearer {secret}", "content-type": "application/cloudevents+json"}
+    url = f"{system_file.read_gateway_url(sixfold.data_dir)}/events"
+    httpx.post(url, json=event, headers=headers, trust_env=False, timeout=None).raise_for_status()
+    eventually_sync(lambda: desk.describe()["health"][0]["dead_letters"] == 2, "both events are dead letters")
+    assert "2 dead letters" in " ".join(sixfold.run_ok("versions", "desk").split())
+    assert "about to fail" in sixfold.run_ok("logs", "desk")
+    assert sixfold.run_ok("tail", "desk.in", "--json").count("ada") >= 2
+    assert "desk.in" in sixfold.run_ok("event", "types")
+    assert "--app too" in " ".join(sixfold.run_failing("invoke", "desk-count", "--data", "{}", code=2).split())
+
+    shown = " ".join(sixfold.run_ok("rollback", "desk", "--force").split())
+    assert "version 2 has left 2 dead letters" in shown
+    assert "sixfold dlq redrive desk-count --all" in shown
+    assert desk.call("rollback", "desk", "--force", "--to", "2", "--redrive")["redriven"] == 0
+    assert desk.call("rollback", "desk", "--force", "--redrive")["redriven"] == 2
+    assert [result["total"] for result in desk.read_results(2)] == [1, 2]
+
+    desk.call("pause", "desk-count")
+    desk.call("rewind", "desk-count", "--to", "earliest", "--tables", "empty")
+    desk.call("resume", "desk-count")
+    assert [result["total"] for result in desk.read_results(4)] == [1, 2, 1, 2]
+
+    desk.call("rollback", "desk", "--force", "--to", "2")
+    desk.add("ada")
+    eventually_sync(lambda: sixfold.json("dlq", "list", "desk-count"), "there is another dead letter")
+    keyboard, terminal = os.openpty()
+    with open(keyboard, "wb", 0) as keys, open(terminal, "rb") as device:
+        keys.write(b"y\n")
+        command = [*sixfold.command, "rollback", "desk", "--force"]
+        output = subprocess.check_output(command, stdin=device, stderr=device, env=sixfold.environment, text=True)
+    assert "dead letters redriven: 1" in " ".join(output.split())
+    assert desk.read_results(5)[-1]["total"] == 3
+
+
 def test_routes_allow_only_what_the_callers_policy_allows(sixfold: Sixfold, tmp_path: Path) -> None:
     project = Project(sixfold, tmp_path / "ann")
     project.file.write_text("raise ValueError('it does not start')")
@@ -203,6 +252,8 @@ def test_a_push_releases_only_what_the_pipelines_role_allows(sixfold: Sixfold, t
     project = Project(sixfold, tmp_path / "local" / "web")
     project.add("ada")
     assert project.read_results(1)[0]["label"] == "one-main"
+    assert project.describe()["versions"][0]["code"]["commit"] == commit
+    assert commit[:8] in sixfold.run_ok("versions", "web")
 
     project.write("by hand")
     project.release("--name", "web")

@@ -39,6 +39,7 @@ async def start(process: Process, work: Work) -> serverless.Release:
             archive.data,
             msgspec.structs.replace(options, entry_point=archive.entry_point),
             source=f"{options.entry_point} in the pipeline {work.pipeline}",
+            commit=_find_commit(work),
             is_default_name="ApplicationName" not in configuration,
             release_id=work.run,
             left_out=archive.left_out,
@@ -48,6 +49,14 @@ async def start(process: Process, work: Work) -> serverless.Release:
             raise
         error_type = permission.DeniedError if error.code == "AccessDeniedException" else UsageError
         raise error_type(error.message) from error
+
+
+def _find_commit(work: Work) -> str:
+    """Returns the commit that the action releases, or else the one for which its execution runs."""
+    artifact = next(iter(work.inputs.values()))
+    if artifact.format == "git":
+        return artifact.revision
+    return work.origin.commit if work.origin else ""
 
 
 def _parse_options(configuration: dict[str, str]) -> serverless.Options:

@@ -23,6 +23,7 @@ capability = Capability(
         Store("topic", "serverless.status", "one record for each released function"),
     ),
     state_files=("sixfold_functions.serverless.api.downloads:KEY",),
+    applications="sixfold_functions.serverless.manifests:list_applications",
     garbage="sixfold_functions.serverless.build.retention:find_garbage",
     routes="sixfold_functions.serverless.routes:routes",
     commands=f"{_CLI}:app",

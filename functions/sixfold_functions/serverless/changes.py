@@ -58,7 +58,8 @@ def map_functions(catalog: Catalog) -> dict[str, str]:
 
 def has_same_content(first: Version, second: Version) -> bool:
     """Returns whether two versions have the same code, dependencies and configuration."""
-    return first.code == second.code and first.configuration == second.configuration
+    is_same_code = replace(first.code, commit="") == replace(second.code, commit="")
+    return is_same_code and first.configuration == second.configuration
 
 
 def publish_version(application: Application, draft: Version) -> Publication:

@@ -66,6 +66,7 @@ __all__ = [
     "parse_duration_s",
     "promote",
     "read_release",
+    "redrive_left_letters",
     "require_system",
     "start_configuration",
     "start_release",
@@ -109,6 +110,7 @@ async def start_release(
     options: Options,
     *,
     source: str = "",
+    commit: str = "",
     is_default_name: bool = False,
     release_id: str = "",
     left_out: Sequence[str] = (),
@@ -140,7 +142,7 @@ async def start_release(
             application=name,
             application_id=application_id,
             number=LATEST,
-            code=await store_code(process, application_id, archive, options.entry_point),
+            code=replace(await store_code(process, application_id, archive, options.entry_point), commit=commit),
             configuration=live.configuration if live else Configuration(),
             secrets=live.secrets if live else Secrets(),
             created_at_ms=release.started_at_ms,
@@ -221,10 +223,13 @@ async def check_release(call: iam.ApiCall, name: str, options: Options, *, has_c
     return application
 
 
-async def start_rollback(call: iam.ApiCall, name: str, *, number: int | None = None, force: bool = False) -> Release:
+async def start_rollback(
+    call: iam.ApiCall, name: str, *, number: int | None = None, force: bool = False, redrive: bool = False
+) -> Release:
     """Returns the application `name`, or the one with the function `name`, to the version before, or to `number`.
 
     Without `number`, an open release is aborted and returned instead. `force` skips the checks. Needs lambda:UpdateAlias.
+    `redrive` returns the dead letters of the replaced version to their functions, as an abort always does.
     """
     catalog = await STORE.read(call.process)
     name = _resolve_name(catalog, name)
@@ -241,10 +246,9 @@ async def start_rollback(call: iam.ApiCall, name: str, *, number: int | None = N
         previous = catalog.get_alias(name, LIVE)
         candidate = _select_rollback_target(catalog, name, previous, number)
         release = replace(_create_release(call, name, previous), is_rollback=True)
+        plan = Plan(release=release, candidate=candidate, previous=previous, redrive=redrive)
         live = catalog.get_version(name, previous.number) if previous else None
-        plan = await _apply_options(
-            call, Plan(release=release, candidate=candidate, previous=previous), live, Options()
-        )
+        plan = await _apply_options(call, plan, live, Options())
         return await _start(call, replace(plan, checks="skip" if force else "first"))
 
 
@@ -262,6 +266,28 @@ def _select_rollback_target(catalog: Catalog, name: str, alias: Alias | None, nu
         numbers = ", ".join(str(version.number) for version in changes.list_versions(catalog, name))
         raise errors.UnknownNameError(f"{name} has no version {number}; expected one of {numbers}")
     return version
+
+
+async def redrive_left_letters(call: iam.ApiCall, name: str, release_id: str) -> Release:
+    """Redrives the dead letters that a finished rollback has left, and returns it. Needs lambda:UpdateAlias."""
+    from sixfold_functions.serverless.canary import dead_letters
+
+    process = call.process
+    await _authorize(call, await STORE.read(process), name, "UpdateAlias")
+    async with _audit_rejection(call, name):
+        catalog = await STORE.read(process)
+        plans.require_no_open_release(catalog, name)
+        release, alias = _get_release(catalog, release_id), catalog.get_alias(name, LIVE)
+        left = release.left_letters if release.application == name else None
+        if left is None or alias is None or alias.number == left.number:
+            raise errors.UsageError(f"expected a rollback of {name} that has left dead letters; see `sixfold dlq list`")
+        await call.record(details={"release": release.id, "redrive": str(left.number)}, resource=format_arn(name))
+        count, left = await dead_letters.handle_left(process, catalog, name, left.number, should_redrive=True)
+    async with STORE.lock(process) as catalog:
+        release = _get_release(catalog, release_id)
+        release = replace(release, redriven=release.redriven + count, left_letters=left)
+        await STORE.write(process, RELEASES.put(release.id, release))
+    return release
 
 
 async def abort(process: Process, release_id: str, reason: str) -> Release:

@@ -52,6 +52,8 @@ class Code(msgspec.Struct, frozen=True, kw_only=True):
     """The locked dependencies; empty if there are none, or if they are not resolved yet."""
     manifest_digest: str = ""
     """The schemas of its events and tables, which the checks of later versions compare; empty before its checks."""
+    commit: str = ""
+    """The Git commit from which a pipeline has released it."""
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,6 +224,14 @@ class CanaryTime(msgspec.Struct, frozen=True, kw_only=True):
     """The evidence for which it waits, after its duration."""
 
 
+class LeftLetters(msgspec.Struct, frozen=True, kw_only=True):
+    """The dead letters of a version that still waited after its rollback."""
+
+    number: int
+    counts: dict[str, int]
+    """By function."""
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a release or of a rollback."""
 
@@ -246,6 +256,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     left_out: tuple[str, ...] = ()
     """For a pipeline: the first paths of the artifact that are not in the archive."""
     redriven: int = 0
+    left_letters: LeftLetters | None = None
     paused: tuple[str, ...] = ()
     """The functions that were paused when the version took over."""
     finished_at_ms: int | None = None

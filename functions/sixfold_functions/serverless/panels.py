@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from sixfold.dashboard import blocks, panels
 from sixfold.dashboard.blocks import (
@@ -21,11 +21,13 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
+from sixfold.functions import AnyFunction
 from sixfold.gateway.problems import Problem
 from sixfold_functions.iam import client as iam
-from sixfold_functions.serverless import changes, client
+from sixfold_functions.serverless import changes, client, health
 from sixfold_functions.serverless.canary.partitions import select_partitions
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.health import Health
 from sixfold_functions.serverless.model import (
     LATEST,
     LIVE,
@@ -87,6 +89,27 @@ async def _list_functions(view: View, application: str) -> list[FunctionStatus]:
     return [status for _, status in sorted(functions.items()) if status.application == application]
 
 
+async def _read_health(view: View, application: Application) -> dict[str, Health]:
+    inventory, snapshot = await panels.read_inventory(view)
+
+    async def count_letters(function: AnyFunction) -> int:
+        return await inventory.dead_letters.count(function, snapshot.sizes.get(function.dead_letter_topic, 0))
+
+    statuses = {name: entry.status for name, entry in snapshot.entries.items()}
+    entries = await health.read(view.process, application, statuses, count_letters)
+    return {entry.function: entry for entry in entries}
+
+
+def _list_statuses(function: FunctionStatus | None, entry: Health | None) -> list[Status]:
+    """Returns the status in `sixfold status`, unless that of the workers says more, and then retries and dead letters."""
+    status = blocks.status(entry.status.status if entry else "unknown")
+    if function is not None and status.tone != "bad":
+        of_workers = _to_status(function)
+        if of_workers.tone == "bad" or status.text in ("idle", "unknown"):
+            status = of_workers
+    return [status, *(Status(problem, "bad") for problem in (entry.list_problems() if entry else ()))]
+
+
 def _to_status(function: FunctionStatus) -> Status:
     states = {worker.state for worker in function.workers}
     if function.problem or states & {"waiting", "halted"}:
@@ -96,8 +119,8 @@ def _to_status(function: FunctionStatus) -> Status:
     return blocks.status(next((state for state in ("running", "starting", "stopping") if state in states), "stopped"))
 
 
-def _describe_problem(function: FunctionStatus) -> str:
-    reasons = dict.fromkeys((function.problem, *(worker.reason for worker in function.workers)))
+def _describe_problem(function: FunctionStatus, reason: str = "") -> str:
+    reasons = dict.fromkeys((reason, function.problem, *(worker.reason for worker in function.workers)))
     return blocks.shorten("; ".join(filter(None, reasons)), _REASON_CHARS_MAX)
 
 
@@ -118,9 +141,7 @@ async def _build_rollback_actions(view: View, catalog: Catalog, application: App
         return []
 
     async def roll_back(_text: str) -> str:
-        recorder = iam.CallRecorder(view.process, "/serverless")
-        call = iam.ApiCall(view.process, view.build_call("lambda", "UpdateAlias", FunctionName=name), recorder)
-        await client.start_rollback(call, name, number=number)
+        await client.start_rollback(_build_call(view, name), name, number=number)
         return f"The rollback of {name} has started."
 
     about = release.id if release else f"{application.id} {alias.revision}"
@@ -150,18 +171,31 @@ async def _render_list(view: View, catalog: Catalog) -> Page:
         alias = catalog.get_alias(application.name, LIVE)
         functions = await _list_functions(view, application.name)
         releases = changes.list_releases(catalog, application.name)
+        is_lambda = application.kind == "lambda"
         rows.append(
             (
                 _link_application(application.name),
-                _format_version(alias.number if alias else None),
-                [*{status.text: status for status in map(_to_status, functions)}.values()],
-                sum(len(function.workers) for function in functions),
+                "Lambda's API" if is_lambda else _format_version(alias.number if alias else None),
+                [*_summarize_health(functions, await _read_health(view, application))]
+                or ("no mapping" if is_lambda else None),
+                "on demand" if is_lambda else sum(len(function.workers) for function in functions),
                 [_STATES[releases[0].state], _link_release(releases[0])] if releases else None,
                 [*await _build_rollback_actions(view, catalog, application)],
             )
         )
     columns = ("Application", "Live", "Functions", "Workers", "Last release", "Actions")
     return Page("Releases", [Table("", columns, rows, "No applications. Release one with: sixfold release app.py")])
+
+
+def _summarize_health(functions: Sequence[FunctionStatus], entries: Mapping[str, Health]) -> list[Status]:
+    """Returns each good status once, and each other one with the name of its function."""
+    by_name = {function.function: function for function in functions}
+    statuses: dict[str, Status] = {}
+    for name in sorted({*by_name, *entries}):
+        for status in _list_statuses(by_name.get(name), entries.get(name)):
+            text = f"{name}: {status.text}" if status.tone == "bad" else status.text
+            statuses[text] = Status(text, status.tone)
+    return [*statuses.values()]
 
 
 async def _render_application(view: View, catalog: Catalog, application: Application) -> Page:
@@ -172,13 +206,54 @@ async def _render_application(view: View, catalog: Catalog, application: Applica
         page_blocks += await _render_canary(view, catalog, releases[0])
         page_blocks.append(_build_comparison_table(releases[0]))
     versions = _build_versions_table(view, catalog, name)
+    entries = await _read_health(view, application)
     if application.kind == "module":
-        page_blocks += [await _build_functions_table(view, name), versions, _build_releases_table(releases)]
+        page_blocks += [await _build_functions_table(view, name, entries), versions, _build_releases_table(releases)]
     else:
-        page_blocks += [Note("This function was created through Lambda's API. Change it with `aws lambda`."), versions]
+        page_blocks += [Note("This function was created through Lambda's API. Change it with `aws lambda`.")]
+        page_blocks += [_build_mappings_table(entries), versions]
     status = _STATES[releases[0].state] if releases else None
+    summary = _summarize_health(await _list_functions(view, name), entries)
+    if not plan.find_open_release(catalog, name) and any(cell.tone == "bad" for cell in summary):
+        status = Status("Needs attention", "bad")
     actions = await _build_rollback_actions(view, catalog, application)
+    if releases and any(entry.dead_letters for entry in entries.values()):
+        actions += await _build_redrive_actions(view, application, releases[0])
     return Page(name, page_blocks, status, [link("Releases", NAME)], actions=actions, refresh_s=1.0)
+
+
+async def _build_redrive_actions(view: View, application: Application, release: Release) -> list[Action]:
+    """Returns a button that redrives the dead letters which the rollback `release` has left."""
+    name, left = application.name, release.left_letters
+    if left is None or not release.finished_at_ms or not await _is_allowed(view, "lambda:UpdateAlias", application):
+        return []
+
+    async def redrive(_text: str) -> str:
+        ended = await client.redrive_left_letters(_build_call(view, name), name, release.id)
+        (await view.process.resources.get(panels.Inventory)).dead_letters.clear_counts()
+        return f"Dead letters redriven: {ended.redriven - release.redriven}."
+
+    question = f"Redrive the dead letters of version {left.number}? They come after later events of their keys."
+    return [view.action("Redrive", redrive, about=release.id, confirm=question)]
+
+
+def _build_call(view: View, name: str) -> iam.ApiCall:
+    recorder = iam.CallRecorder(view.process, "/serverless")
+    return iam.ApiCall(view.process, view.build_call("lambda", "UpdateAlias", FunctionName=name), recorder)
+
+
+def _build_mappings_table(entries: Mapping[str, Health]) -> Table:
+    rows: list[Sequence[Cell]] = [
+        (
+            entry.topics[0],
+            entry.function,
+            [*_list_statuses(None, entry)],
+            blocks.shorten(entry.status.reason, _REASON_CHARS_MAX),
+        )
+        for entry in entries.values()
+    ]
+    columns = ("Topic", "Consumer group", "Status", "Problem")
+    return Table("Event source mappings", columns, rows, "No mapping. It runs only when it is invoked.")
 
 
 async def _render_canary(view: View, catalog: Catalog, release: Release) -> list[Block]:
@@ -227,7 +302,7 @@ def _build_comparison_table(release: Release) -> Table:
     return Table("Old and new version since the start of the canary", columns, rows, "No reports yet.")
 
 
-async def _build_functions_table(view: View, application: str) -> Table:
+async def _build_functions_table(view: View, application: str, entries: Mapping[str, Health]) -> Table:
     pages = (await panels.read_inventory(view))[1].entries if view.is_operator else {}
     rows: list[Sequence[Cell]] = []
     for function in await _list_functions(view, application):
@@ -241,10 +316,10 @@ async def _build_functions_table(view: View, application: str) -> Table:
         rows.append(
             (
                 link(name, "functions", name=name) if name in pages else name,
-                _to_status(function),
+                [*_list_statuses(function, entries.get(name))],
                 detail,
                 sum(worker.crashes for worker in workers),
-                _describe_problem(function),
+                _describe_problem(function, entries[name].status.reason if name in entries else ""),
             )
         )
     return Table("Functions", ("Function", "Status", "Workers", "Crashes", "Last problem"), rows, "No function runs.")
@@ -266,13 +341,16 @@ def _build_versions_table(view: View, catalog: Catalog, application: str) -> Tab
             Time(version.created_at_ms),
             blocks.shorten(version.description),
             Code(version.code.digest[:10]),
+            Code(version.code.commit[:8]) if version.code.commit else None,
             f"{version.configuration.memory_mb:,} MB",
             version.configuration.role_arn.rpartition("/")[2],
             ", ".join(version.configuration.variable_names),
         )
         for version in view.limit(versions[::-1], VERSIONS_MAX, "versions, the newest,")
     ]
-    return Table("Versions", ("Version", "Created", "Description", "Code", "Memory", "Role", "Variables"), rows)
+    return Table(
+        "Versions", ("Version", "Created", "Description", "Code", "Commit", "Memory", "Role", "Variables"), rows
+    )
 
 
 def _build_releases_table(releases: Sequence[Release]) -> Table:
@@ -296,6 +374,7 @@ async def _render_release(view: View, catalog: Catalog, application: Application
         "By": release.started_by,
         "Finished": Time(release.finished_at_ms) if release.finished_at_ms else None,
         "Redriven dead letters": release.redriven or None,
+        "Dead letters left": sum(release.left_letters.counts.values()) if release.left_letters else None,
     }
     page_blocks: list[Block] = [Note(release.reason, _STATES[release.state].tone)] if release.reason else []
     page_blocks.append(DescriptionList("", facts))

@@ -96,11 +96,16 @@ def build_function(mapping: EventSourceMappingChanged, target: LambdaFunction) -
         filter=tuple(msgspec.json.decode(pattern) for pattern in mapping.filters),
         retry=Retry(attempts_max=attempts, age_max_s=mapping.record_age_s if mapping.record_age_s > 0 else None),
         start=position,
-        on_failure=mapping.on_failure or f"lambda.{mapping.uuid}.dlq",
+        on_failure=get_destination(mapping),
         report_failures=mapping.report_failures,
         concurrency=max(target.concurrency, CONCURRENCY),
         event_source_arn=mapping.event_source_arn,
     )
+
+
+def get_destination(mapping: EventSourceMappingChanged) -> str:
+    """Returns the topic for the records that `mapping` could not handle."""
+    return mapping.on_failure or f"lambda.{mapping.uuid}.dlq"
 
 
 class EventSourceMappingRunner:

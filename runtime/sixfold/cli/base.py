@@ -20,10 +20,11 @@ import typer
 
 from sixfold import catalog as catalogs
 from sixfold import clock as clocks
+from sixfold import released
 from sixfold.bus import open_bus
 from sixfold.catalog import Catalog
 from sixfold.cli import liveness, output, progress, user_code
-from sixfold.errors import UsageError
+from sixfold.errors import UnknownNameError, UsageError
 from sixfold.files import system_file
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
@@ -96,6 +97,16 @@ def get_settings(ctx: typer.Context) -> Settings:
 def get_catalog(ctx: typer.Context) -> Catalog:
     """Returns the catalog of all functions, event types and topics: the installed ones and those of `--app`."""
     return load_catalog(get_settings(ctx))
+
+
+def get_function(ctx: typer.Context, name: str) -> AnyFunction:
+    """Returns the function `name` with its code, for which a release is not enough. Raises UnknownNameError."""
+    try:
+        return get_catalog(ctx).function(name)
+    except UnknownNameError as error:
+        if not released.may_exist(get_settings(ctx).data_dir):
+            raise
+        raise UnknownNameError(f"{error}. A released function needs --app too, because this uses its code") from None
 
 
 def functions(ctx: typer.Context) -> tuple[system_file.DeclaredFunction, ...]:
@@ -188,6 +199,14 @@ async def process(ctx: typer.Context, events: Iterable[type[Event]] | None = Non
                 yield cli_process
         finally:
             await cli_process.resources.close()
+
+
+async def list_released(ctx: typer.Context) -> list[released.Application]:
+    """Returns the released applications. Opens the bus, unless nothing can have been released."""
+    if not released.may_exist(get_settings(ctx).data_dir):
+        return []
+    async with process(ctx, ()) as cli_process:
+        return await released.list_applications(cli_process, get_catalog(ctx))
 
 
 async def open_gateway_client(ctx: typer.Context) -> httpx.AsyncClient:

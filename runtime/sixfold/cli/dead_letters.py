@@ -10,7 +10,7 @@ import msgspec
 import typer
 from rich.table import Table
 
-from sixfold import bus
+from sixfold import bus, released
 from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Markup, Result, command, styled
@@ -131,7 +131,7 @@ async def _redrive(
 ) -> dead_letters.RedriveResult:
     async with contextlib.AsyncExitStack() as stack:
         process = await stack.enter_async_context(base.process(ctx))
-        function = await _find_function(ctx, process.require_bus(), name)
+        function = await _find_function(ctx, process, name)
         if name not in base.get_catalog(ctx).functions and not function.dead_letter_topic.startswith(
             MAPPING_TOPIC_PREFIX
         ):
@@ -165,20 +165,22 @@ async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> An
 
 async def _drop(ctx: typer.Context, name: str, offsets: set[int] | None) -> list[int]:
     async with base.process(ctx) as process:
-        function = await _find_function(ctx, process.require_bus(), name)
+        function = await _find_function(ctx, process, name)
         async with dead_letters.DeadLetters(process.require_bus(), function, clock=process.clock) as letters:
             await _check_offsets(letters, name, offsets)
             return await letters.drop(offsets)
 
 
-async def _find_function(ctx: typer.Context, event_bus: bus.Bus, name: str) -> AnyFunction:
+async def _find_function(ctx: typer.Context, process: Process, name: str) -> AnyFunction:
     """Returns the function `name`. Raises UnknownNameError.
 
-    If it is neither installed nor in `--app`, returns a placeholder made from its dead-letter topic.
+    If it is neither installed nor in `--app`, returns a placeholder made from its release or its dead-letter topic.
     """
     catalog = base.get_catalog(ctx)
     if name not in catalog.functions:
-        unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
+        if function := (await released.load_functions(process, catalog, name)).get(name):
+            return function
+        unlisted = await dead_letters.find_unknown_functions(process.require_bus(), catalog.functions.values())
         if name in unlisted:
             return unlisted[name]
     return catalog.function(name)
@@ -198,7 +200,7 @@ async def _list(ctx: typer.Context, name: str | None, *, include_all: bool, as_j
         event_bus = process.require_bus()
         topics = await event_bus.topics()
         if name:
-            functions = [await _find_function(ctx, event_bus, name)]
+            functions = [await _find_function(ctx, process, name)]
         else:
             unlisted = await dead_letters.find_unknown_functions(event_bus, catalog.functions.values())
             functions = [*catalog.functions.values(), *unlisted.values()]
@@ -255,7 +257,7 @@ def _render_table(rows: list[dict[str, Any]]) -> Table | str:
 
 async def _read_details(ctx: typer.Context, process: Process, name: str, offset: int) -> dict[str, Any]:
     event_bus = process.require_bus()
-    function = await _find_function(ctx, event_bus, name)
+    function = await _find_function(ctx, process, name)
     record = None
     if function.dead_letter_topic in await event_bus.topics([function.dead_letter_topic]):
         record = await reader.record_at(event_bus, bus.TopicPartition(function.dead_letter_topic, 0), offset)

@@ -116,7 +116,7 @@ def resolve_function(ctx: typer.Context, name: str) -> AnyFunction:
     `name` is the name of an installed function, or a reference to user code such as `app.py` or `shop.app`.
     """
     if not user_code.is_reference(name) and not user_code.is_module(name, base.get_catalog(ctx)):
-        functions: Sequence[AnyFunction] = [base.get_catalog(ctx).function(name)]
+        functions: Sequence[AnyFunction] = [base.get_function(ctx, name)]
     else:
         functions = user_code.load_functions(name)
     if functions and all(isinstance(function, WorkflowFunction) for function in functions):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
+import functools
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -14,13 +16,15 @@ from rich.text import Text
 
 from sixfold import clock as clocks
 from sixfold.cli import base, output, topics
-from sixfold.errors import UsageError
-from sixfold.supervisor import control
+from sixfold.errors import SixfoldError, UsageError
+from sixfold.supervisor import control, spawn
 from sixfold.telemetry.logs import DIRECTORY, LineFilter, LogFollower, LogLine, list_log_files, read_last_lines
 from sixfold.waits import Wait
 
 POLL_INTERVAL_S = 0.2
 """Interval at which --follow checks the files."""
+_BUS_WAIT_S = 10.0
+_FORK_SERVER = f"{spawn.FORKSERVER}."
 _SPECIAL_FIELDS = ("timestamp", "process", "level", "event", "exception", "pid", "action")
 """Fields with their own position in the output, or omitted. Other fields follow the message."""
 _COLOURS = {"warning": "yellow", "error": "red", "critical": "red"}
@@ -38,7 +42,9 @@ def logs(
     ctx: typer.Context,
     names: Annotated[
         list[str] | None,
-        typer.Argument(help="Your functions, names of processes, or their beginnings: volume.storage.a"),
+        typer.Argument(
+            help="Your functions or applications, names of processes, or their beginnings: volume.storage.a"
+        ),
     ] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for new lines; stop with Ctrl-C.")] = False,
     count: Annotated[int, typer.Option("--lines", "-n", min=0, help="Number of last lines to print.")] = 100,
@@ -58,7 +64,9 @@ def logs(
     """
     directory = base.get_settings(ctx).data_dir / DIRECTORY
     keep = _build_filter(level, function, _parse_since(since))
-    log_paths = _select_logs(names or (), directory)
+    applications = _find_applications(ctx, names or (), directory)
+    select = functools.partial(_select_logs, names or (), applications, directory)
+    log_paths = select()
     # Open them before reading the last lines, so that no line is missed in between.
     followers = {name: LogFollower(name, path) for name, path in log_paths.items()} if follow else {}
     lines = (
@@ -67,16 +75,39 @@ def logs(
     _print(sorted(lines, key=_get_time)[-count:], as_json=as_json)
     if follow:
         with Wait("waiting for new log lines; stop with Ctrl-C", is_endless=True):
-            base.run(_follow(followers, names or (), directory, keep, as_json=as_json))
+            base.run(_follow(followers, select, keep, as_json=as_json))
 
 
-def _select_logs(names: Sequence[str], directory: Path) -> dict[str, Path]:
+def _find_applications(ctx: typer.Context, names: Sequence[str], directory: Path) -> dict[str, tuple[str, ...]]:
+    """Returns the functions of each released application among `names`. Only then does it need the bus."""
+    process_names = list_log_files(directory)
+    candidates = [name for name in names if _FORK_SERVER + name in process_names]
+
+    async def read() -> dict[str, tuple[str, ...]]:
+        try:
+            async with asyncio.timeout(_BUS_WAIT_S):
+                applications = await base.list_released(ctx)
+        except (SixfoldError, TimeoutError) as error:
+            reason = str(error) or "the bus does not respond"
+            output.errors.print(f"the workers are not shown ({reason}); name their functions", markup=False)
+            return {}
+        return {application.name: application.function_names for application in applications}
+
+    functions = base.run(read()) if candidates else {}
+    return {name: functions.get(name, ()) for name in candidates}
+
+
+def _select_logs(names: Sequence[str], applications: Mapping[str, Sequence[str]], directory: Path) -> dict[str, Path]:
     """The log files of the named processes, by default of all. Raises UsageError for a name without a log."""
     if not (log_paths := list_log_files(directory)):
         raise UsageError(
             f"there are no logs in {directory}; start the system with `sixfold up` or `sixfold run --detach`, or check --data-dir"
         )
-    process_names = [process for name in names for process in _list_workers(name, log_paths) or [name]]
+    process_names = []
+    for name in names:
+        functions = (name, *applications.get(name, ()))
+        workers = [process for function in functions for process in _list_workers(function, log_paths)]
+        process_names += [*workers, _FORK_SERVER + name] if name in applications else workers or [name]
     return {name: log_paths[name] for name in control.select_names(process_names, list(log_paths))}
 
 
@@ -114,15 +145,14 @@ def _get_time(line: LogLine) -> str:
 
 async def _follow(
     followers: dict[str, LogFollower],
-    names: Sequence[str],
-    directory: Path,
+    select: Callable[[], dict[str, Path]],
     keep: LineFilter,
     *,
     as_json: bool,
 ) -> None:
     clock = clocks.SystemClock()
     while True:
-        for name, path in _select_logs(names, directory).items():
+        for name, path in select().items():
             if name not in followers:
                 followers[name] = LogFollower(name, path, from_start=True)
         lines = [line for follower in followers.values() for line in follower.read() if keep(line)]

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, grow, key_by, pause, rewind
+from sixfold import errors, grow, key_by, pause, released, rewind
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
@@ -18,6 +18,7 @@ from sixfold.cli.topics import parse_time_ms
 from sixfold.cli.user_code import load_catalog_topology
 from sixfold.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.topology import Topology
 from sixfold.worker import dead_letters
 from sixfold_events import Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
@@ -120,13 +121,16 @@ async def rewind_function(
 ) -> Result:
     """Move a paused or stopped function to other offsets, to handle events again or to skip them.
 
+    A function that is not released needs --app.
+
     `--to committed` accepts the offsets that the function's group has now, for example after a failover to a mirror.
 
-    Example:  sixfold --app app.py rewind accept --to 2026-03-01T12:00Z --dry-run
+    Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
     request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value)
     bus, catalog = process.require_bus(), base.get_catalog(ctx)
-    declared = await _find_function(process, catalog, function, dry_run=dry_run)
+    application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
+    declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
     if request.tables == "empty" and request.target != "latest":
         await grow.check_rebuild(bus, declared)
     if not dry_run:
@@ -136,7 +140,9 @@ async def rewind_function(
         if state := await pause.read(bus, function):
             await bus.restore_offsets(function, state.saved_offsets)
     offsets = await rewind.read_offsets(bus, declared, request.target)
-    plan = rewind.build_plan(declared, request, offsets, load_catalog_topology(catalog, base.get_settings(ctx).apps))
+    apps = base.get_settings(ctx).apps
+    topology = Topology(application.values()) if application else load_catalog_topology(catalog, apps)
+    plan = rewind.build_plan(declared, request, offsets, topology)
     if dry_run:
         outcome = "dry run: nothing was changed"
     elif await rewind.apply(bus, plan, process.clock):
@@ -165,7 +171,7 @@ async def grow_function(
     if not keep_state:
         raise errors.UsageError("expected --keep-state; to begin with empty tables, give the function a new name=")
     catalog = base.get_catalog(ctx)
-    declared = catalog.function(function)
+    declared = base.get_function(ctx, function)
     process.topology = load_catalog_topology(catalog, base.get_settings(ctx).apps)
     growth = await grow.keep_state(process, declared)
     pairs = ", ".join(f'{name}: "{field}"' for name, field in growth.key_by.items())

@@ -20,13 +20,13 @@ from rich.markup import escape
 from rich.syntax import Syntax
 from rich.table import Table
 
-from sixfold import bus, encryption, publisher
+from sixfold import bus, encryption, publisher, released
 from sixfold import clock as clocks
 from sixfold.bus import binding
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Result, Verbatim, command, table
 from sixfold.devtools.samples import build_sample
-from sixfold.errors import SixfoldError, UsageError, unknown_name_error
+from sixfold.errors import SixfoldError, UnknownNameError, UsageError, unknown_name_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.waits import Wait
@@ -175,8 +175,11 @@ async def _publish(
     as_json: bool,
 ) -> None:
     catalog = base.get_catalog(ctx)
-    cls = catalog.event(event_type)
+    cls = await _find_class(ctx, event_type)
     spec = catalog.topic(cls.__event__.topic)
+    if released.is_stored(cls):
+        async with base.process(ctx, ()) as reader:
+            spec = await released.fetch_topic(reader, cls)
     async with contextlib.AsyncExitStack() as stack:
         schema_prefix = await schema.resolve_schema_prefix(ctx, cls)
         encoder = _Encoder(cls, spec, schema_prefix, headers)
@@ -204,6 +207,25 @@ async def _publish(
         await resolver.get_schema_prefix(process, cls)  # makes the schema known to readers
         with _PublishTracker(as_json=as_json) as tracker:
             await _store(process, ahead, chunks, tracker)
+
+
+async def _find_class(ctx: typer.Context, name: str) -> type[Event]:
+    """As `Catalog.event`, but also knows the types of released applications."""
+    catalog = base.get_catalog(ctx)
+    try:
+        return catalog.event(name)
+    except UnknownNameError:
+        if any(cls.__event__.topic == name for cls in catalog.events.values()):
+            raise
+    applications = await base.list_released(ctx)
+    names = released.list_type_names(applications)
+    on_topic = [name] if name in names else released.list_type_names(applications, name)
+    if len(on_topic) > 1:
+        raise UnknownNameError(f"{name!r} is a topic with several event types; choose one of {', '.join(on_topic)}")
+    if not on_topic:
+        advice = catalog.advise_app("`sixfold event types` lists all")
+        raise unknown_name_error("event type", name, [*catalog.events, *names], advice)
+    return released.load_type(applications, on_topic[0])
 
 
 class _Encoder:
@@ -386,8 +408,8 @@ app = typer.Typer(
 
 
 @command(app)
-def types(ctx: typer.Context) -> Result:
-    """List all event types with their topics and fields, those of your own functions first.
+async def types(ctx: typer.Context) -> Result:
+    """List all event types with their topics and fields, those of your own and of released functions first.
 
     Example:  sixfold event types --json
     """
@@ -397,6 +419,9 @@ def types(ctx: typer.Context) -> Result:
         _build_row(cls)
         for _, cls in sorted(catalog.events.items(), key=lambda item: (item[1] not in own_classes, item[0]))
     ]
+    applications = await base.list_released(ctx)
+    names = [name for name in released.list_type_names(applications) if name not in catalog.events]
+    rows[:0] = [_build_released_row(applications, name) for name in names]
     return Result(rows, table(rows, {"Type": "type", "Topic": "topic", "Key": "key", "Fields": "fields"}))
 
 
@@ -412,13 +437,22 @@ async def show_sample(
 
     Example:  sixfold event sample git.pushed > event.json
     """
-    cls = base.get_catalog(ctx).event(event_type)
+    cls = await _find_class(ctx, event_type)
     data = build_sample(cls)
     encoded = msgspec.json.encode(data)
     if not output.console.is_terminal:
         return Result(data, Verbatim(f"{encoded.decode()}\n"))
     text = msgspec.json.format(encoded, indent=2).decode()
     return Result(data, Syntax(text, "json", background_color="default"))
+
+
+def _build_released_row(applications: Sequence[released.Application], name: str) -> dict[str, Any]:
+    try:
+        return _build_row(released.load_type(applications, name))
+    except released.StoredTypeError as error:
+        stored = next(stored for owner in applications for stored in owner.types if stored.type == name)
+        unknown: dict[str, Any] = {"key": None, "fields": [], "summary": str(error)}
+        return {"type": name, "topic": stored.topic, "version": stored.version, **unknown}
 
 
 def _build_row(cls: type[Event]) -> dict[str, Any]:

@@ -151,15 +151,20 @@ async def _fetch_status(
         system_status = msgspec.structs.replace(
             system_status, processes=(*system_status.processes, *detached.processes)
         )
+    return system_status, await fetch_function_statuses(ctx)
+
+
+async def fetch_function_statuses(ctx: typer.Context) -> list[FunctionStatus] | None:
+    """Returns the gateway's status of the functions; None if no gateway responds."""
     from sixfold.cli import functions
 
     try:
         async with asyncio.timeout(_GATEWAY_WAIT_S), await base.open_gateway_client(ctx) as client:
-            return system_status, (await functions.fetch_status(client)).functions
+            return (await functions.fetch_status(client)).functions
     except Exception as error:
         if output.as_failure(error) is None and not isinstance(error, TimeoutError):
             raise
-        return system_status, None
+        return None
 
 
 @command()

@@ -16,7 +16,7 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, topic_checks
+from sixfold import bus, released, topic_checks
 from sixfold import clock as clocks
 from sixfold import topic_plan as planner
 from sixfold import topics as required
@@ -436,7 +436,7 @@ async def _tail(
         event_bus = process.require_bus()
         existing = await event_bus.topics([topic]) or await event_bus.topics()
         if topic not in existing:
-            topic = _resolve_topic(base.get_catalog(ctx), topic, existing)
+            topic = await _resolve_topic(process, base.get_catalog(ctx), topic, existing)
         if topic not in existing:
             if not follow:
                 raise UsageError(
@@ -510,12 +510,17 @@ def _print_gaps(gaps: Sequence[Gap]) -> None:
         output.errors.print(message, highlight=False, soft_wrap=True)
 
 
-def _resolve_topic(catalog: Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
+async def _resolve_topic(process: Process, catalog: Catalog, name: str, existing: Mapping[str, bus.TopicSpec]) -> str:
     """Returns the topic of the event type `name`, or `name` if it is a declared topic. Raises UnknownNameError."""
     if name in catalog.events:
         return catalog.events[name].__event__.topic
     if catalog.topic(name) is not None:
         return name
+    applications = await released.list_applications(process, catalog)
+    if topics := {stored.topic for owner in applications for stored in owner.types if stored.type == name}:
+        if len(topics) > 1:
+            raise UsageError(f"{name} has several topics; choose one of {', '.join(sorted(topics))}")
+        return topics.pop()
     own_topics = required.collect_required_topics(
         catalog.user_functions, catalog.topic_settings, existing, catalog.client_events
     )

@@ -686,7 +686,7 @@ async def _show_topics(view: View) -> Page:
         drawn = view.limit(related, GRAPH_FUNCTIONS_MAX, f"of its {len(related):,} functions")
         letter_counts = await inventory.count_dead_letters(snapshot)
         page_blocks.append(_build_graph(view, "Its functions", drawn, snapshot, letter_counts))
-    return Page(name, page_blocks, trail=[link("Topics", "topics")], actions=publishing.build_actions(view, name))
+    return Page(name, page_blocks, trail=[link("Topics", "topics")], actions=await publishing.build_actions(view, name))
 
 
 async def _show_trace(view: View) -> Page:

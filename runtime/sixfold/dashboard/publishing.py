@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import uuid
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, released
 from sixfold.dashboard.blocks import Action
 from sixfold.dashboard.panel import View
 from sixfold.devtools import samples
@@ -17,10 +18,15 @@ from sixfold_events import Event, models
 SOURCE = "/dashboard"
 
 
-def build_actions(view: View, topic: str) -> list[Action]:
+async def build_actions(view: View, topic: str) -> list[Action]:
     """Returns a button for each event class of `topic` that the gateway knows; none if it does not accept events."""
     if not view.has_route(events_api.PATH):
         return []
+    classes = view.process.registry.classes
+    applications = await released.list_applications(view.process, view.context.catalog)
+    for name in set(released.list_type_names(applications, topic)) - classes.keys():
+        with contextlib.suppress(released.StoredTypeError):
+            classes[name] = released.load_type(applications, name)
     return [
         view.action(
             f"Publish {event_type}",
@@ -30,7 +36,7 @@ def build_actions(view: View, topic: str) -> list[Action]:
             prompt="Data, as JSON",
             text=_format_sample(cls),
         )
-        for event_type, cls in sorted(view.process.registry.classes.items())
+        for event_type, cls in sorted(classes.items())
         if cls.__event__.topic == topic
     ]
 

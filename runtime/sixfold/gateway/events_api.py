@@ -11,6 +11,7 @@ import asyncio
 import base64
 import binascii
 import datetime
+import functools
 import urllib.parse
 from collections.abc import Mapping
 from typing import Any
@@ -19,7 +20,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold import bus, encryption, publisher
+from sixfold import bus, encryption, publisher, released
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog
 from sixfold.errors import UnknownNameError, unknown_name_error
@@ -43,6 +44,8 @@ _ATTRIBUTE_CHARS_MAX = 1024
 _PUBLISH_WAIT_S = 900.0
 """Only a bound for requests that a quota holds back. The bus fails a publish that makes no progress much earlier."""
 _REQUIRED = ("id", "source", "type", "specversion")
+_Types = dict[str, tuple[type[Event], bus.TopicSpec | None]]
+"""The class and the topic of each event type in one request."""
 
 
 def routes(gateway: Gateway, catalog: Catalog, monitoring: MonitoringApi) -> list[Route]:
@@ -76,21 +79,28 @@ class EventsApi:
         """Returns a record for each CloudEvent of `request`, in the mode that its content type selects."""
         media = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         body = await request.body()
+        types: _Types = {}
         if media == BATCH:
-            return [await self._to_record(cloud_event, index) for index, cloud_event in enumerate(_parse_batch(body))]
+            batch = enumerate(_parse_batch(body))
+            return [await self._to_record(cloud_event, types, index) for index, cloud_event in batch]
         if media == STRUCTURED:
-            return [await self._to_record(_parse_structured_mode(body))]
+            return [await self._to_record(_parse_structured_mode(body), types)]
         if media in (JSON, *AVRO, ""):
-            return [await self._to_record(_parse_binary_mode(request, media, body))]
+            return [await self._to_record(_parse_binary_mode(request, media, body), types)]
         raise Problem(415, f"content type {media!r}: expected {JSON}, {AVRO[0]}, {STRUCTURED} or {BATCH}")
 
-    async def _to_record(self, cloud_event: Mapping[str, Any], index: int | None = None) -> bus.NewRecord:
+    async def _to_record(
+        self, cloud_event: Mapping[str, Any], types: _Types, index: int | None = None
+    ) -> bus.NewRecord:
         """Checks and encodes a CloudEvent. Raises a Problem that names the field, and the event's `index` in a batch."""
         try:
             attributes = parse_attributes(cloud_event, self._process.clock)
-            event = await self._decode(cloud_event, attributes.type)
-            return await self._encode(event, attributes)
-        except UnknownNameError as error:
+            if attributes.type not in types:
+                types[attributes.type] = await self._find_type(attributes.type)
+            cls, spec = types[attributes.type]
+            decode = functools.partial(decode_data, cloud_event, cls, self._process.registry)
+            return await self._encode(await resolver.decode_with_lookup(self._process, decode), attributes, spec)
+        except (UnknownNameError, released.StoredTypeError) as error:
             raise _field_error(422, str(error), "type", index) from error
         except publisher.EventTooLargeError as error:
             raise _field_error(413, error.reason, error.field, index) from error
@@ -99,14 +109,21 @@ class EventsApi:
         except (DecodeError, SchemaUnavailableError) as error:
             raise _field_error(422, f"not an Avro body in base64: {error}", "data_base64", index) from error
 
-    async def _decode(self, cloud_event: Mapping[str, Any], event_type: str) -> Event:
+    async def _find_type(self, name: str) -> tuple[type[Event], bus.TopicSpec | None]:
+        """Returns the class and the topic of an event type of the catalog, or else of a released application."""
         registry = self._process.registry
-        cls = registry.get_class(event_type)
-        if cls is None:
-            raise unknown_name_error("event type", event_type, registry.classes, "`sixfold event types` lists all")
-        return await resolver.decode_with_lookup(self._process, lambda: decode_data(cloud_event, cls, registry))
+        if cls := registry.get_class(name):
+            return cls, self._catalog.topic(cls.__event__.topic)
+        applications = await released.list_applications(self._process, self._catalog)
+        names = released.list_type_names(applications)
+        if name not in names:
+            raise unknown_name_error("event type", name, [*registry.classes, *names], "`sixfold event types` lists all")
+        cls = released.load_type(applications, name)
+        return cls, await released.fetch_topic(self._process, cls)
 
-    async def _encode(self, event: Event, attributes: cloudevents.Attributes) -> bus.NewRecord:
+    async def _encode(
+        self, event: Event, attributes: cloudevents.Attributes, spec: bus.TopicSpec | None
+    ) -> bus.NewRecord:
         topic = event.__event__.topic
         try:
             event = await encryption.encrypt(self._process, event)
@@ -117,7 +134,7 @@ class EventsApi:
         except RegistryError as error:
             raise Problem(409, str(error)) from error
         try:
-            return publisher.encode(event, attributes, self._catalog.topic(topic), schema_prefix)
+            return publisher.encode(event, attributes, spec, schema_prefix)
         except publisher.EventTooLargeError:
             # The existing topic may allow larger records than its declaration.
             existing_spec = (await self._bus.topics([topic])).get(topic)

@@ -23,13 +23,13 @@ from sixfold.catalog import load_catalog
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.release.checks import protocol
-from sixfold.release.checks.protocol import Manifest, Report, Request
+from sixfold.release.checks.protocol import Report, Request
 from sixfold.telemetry import logs
 from sixfold_functions import sandbox
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build import commands, installation
-from sixfold_functions.serverless.build.objects import build_owner
+from sixfold_functions.serverless.build.objects import build_owner, read_manifest
 from sixfold_functions.serverless.isolation import permissions
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.isolation.limits import Limits
@@ -159,19 +159,12 @@ async def _build_request(process: Process, candidate: Version, live: Version | N
     ]
     return Request(
         entry_point=candidate.code.entry_point,
-        live=await _read_manifest(process, live),
-        others=[(other.application, await _read_manifest(process, other)) for other in others if other],
+        live=await read_manifest(process, live),
+        others=[(other.application, await read_manifest(process, other)) for other in others if other],
         import_timeout_s=IMPORT_TIMEOUT_S,
         timeout_s=TIMEOUT_S,
         is_import_only=is_import_only,
     )
-
-
-async def _read_manifest(process: Process, version: Version | None) -> Manifest:
-    if version is None or not version.code.manifest_digest:
-        return Manifest()
-    data = await process.objects.get(build_owner(version.application_id), version.code.manifest_digest)
-    return msgspec.json.decode(data, type=Manifest)
 
 
 async def _run_in_sandbox(

@@ -5,13 +5,19 @@ from __future__ import annotations
 import asyncio
 import tempfile
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from sixfold.files import archive
 from sixfold.files.content_store import Owner
 from sixfold.process import Process
 from sixfold_functions.serverless.build.archive import FILES_MAX, PACKED_BYTES_MAX, UNPACKED_BYTES_MAX
 from sixfold_functions.serverless.build.errors import BuildError
-from sixfold_functions.serverless.model import Code
+from sixfold_functions.serverless.model import Code, Version
+
+if TYPE_CHECKING:
+    from sixfold.release.checks.protocol import Manifest
 
 OWNER_KIND = "released-application"
 
@@ -33,6 +39,16 @@ async def store_code(process: Process, application_id: str, data: bytes, entry_p
     await asyncio.to_thread(_check_members, data)
     digest = await process.objects.put(build_owner(application_id), data)
     return Code(digest=digest, size_bytes=len(data), entry_point=entry_point)
+
+
+async def read_manifest(process: Process, version: Version | None) -> Manifest:
+    """Returns the manifest of `version`; an empty one before its checks, and for None."""
+    from sixfold.release.checks.protocol import Manifest  # slow, and most commands need none
+
+    if version is None or not version.code.manifest_digest:
+        return Manifest()
+    data = await process.objects.get(build_owner(version.application_id), version.code.manifest_digest)
+    return msgspec.json.decode(data, type=Manifest)
 
 
 def _check_members(data: bytes) -> None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
@@ -23,6 +24,9 @@ from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import client
 from sixfold_functions.serverless.release import env_file, view
+
+if TYPE_CHECKING:
+    from sixfold_functions.serverless.health import Health
 
 app = typer.Typer(no_args_is_help=True)
 
@@ -160,6 +164,9 @@ async def rollback(
     name: NameArgument,
     to: Annotated[int | None, typer.Option(metavar="VERSION", help="Return to this version.")] = None,
     force: Annotated[bool, typer.Option("--force", help="Skip the checks.")] = False,
+    redrive: Annotated[
+        bool | None, typer.Option(help="Redrive the dead letters of the replaced version.", show_default="ask")
+    ] = None,
     no_wait: NoWaitOption = False,
     as_json: output.JsonOption = False,
 ) -> Result:
@@ -170,10 +177,29 @@ async def rollback(
     Example:  sixfold rollback shop
     """
     async with _open_call(ctx, "UpdateAlias", name) as call:
-        started = await client.start_rollback(call, name, number=to, force=force)
+        started = await client.start_rollback(call, name, number=to, force=force, redrive=bool(redrive))
         ended = await _follow(call.process, started, is_quiet=as_json, no_wait=no_wait)
+        if ended.left_letters and redrive is None and not as_json and await _confirm_redrive(ended):
+            ended = await client.redrive_left_letters(call, ended.application, ended.id)
     has_failed = ended.has_failed if ended.is_rollback else ended.state is client.ReleaseState.RELEASED
-    return Result(ended, view.format_result(ended), exit_code=int(has_failed))
+    return Result(ended, [view.format_result(ended), *view.advise_redrive(ended)], exit_code=int(has_failed))
+
+
+async def _confirm_redrive(release: client.Release) -> bool:
+    """Returns False without a terminal, and at the end of the input."""
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        return False
+    question = f"{client.summarize(release)}.\nRedrive now? They come after later events of their keys. [y/N] "
+    loop, has_input = asyncio.get_running_loop(), asyncio.Event()
+    with Wait(""):
+        output.errors.print(question, end="", markup=False, highlight=False, soft_wrap=True)
+        loop.add_reader(sys.stdin.fileno(), has_input.set)  # a blocking read would ignore Ctrl-C
+        try:
+            await has_input.wait()
+        finally:
+            loop.remove_reader(sys.stdin.fileno())
+            os.set_blocking(sys.stdin.fileno(), True)  # uvloop changes that, also for the output to this terminal
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 @command()
@@ -194,16 +220,17 @@ async def versions(
     ctx: typer.Context,
     name: Annotated[str | None, typer.Argument(help="An application, or one of its functions.")] = None,
 ) -> Result:
-    """List the released applications, or show the versions, workers and releases of one.
+    """List the released applications, or show the versions, functions and releases of one.
 
     Example:  sixfold versions shop
     """
     async with _open_call(ctx, "GetFunction", name or "") as call:
-        if name is None:
-            descriptions = await client.list_applications(call)
-            return Result(descriptions, view.format_applications(descriptions))
-        description = await client.describe(call, name)
-        return Result(description, view.format_application(description))
+        descriptions = await client.list_applications(call) if name is None else [await client.describe(call, name)]
+        health = await _read_health(ctx, call.process, descriptions)
+    data = [{**asdict(description), "health": health[description.application.name]} for description in descriptions]
+    if name is None:
+        return Result(data, view.format_applications(descriptions, health))
+    return Result(data[0], view.format_application(descriptions[0], data[0]["health"]))
 
 
 @command(app)
@@ -227,6 +254,19 @@ def delete(
         typer.confirm(f"Delete all versions of {name} and their variables?", abort=True, err=True)
     base.run(delete_application())
     return Result({"deleted": name}, f"Deleted {name}. Its workers stop now.")
+
+
+async def _read_health(
+    ctx: typer.Context, process: Process, descriptions: Sequence[client.Description]
+) -> dict[str, list[Health]]:
+    """Returns the health of the functions, by application."""
+    from sixfold.cli.system import fetch_function_statuses
+    from sixfold_functions.serverless import health
+
+    statuses = {status.name: status for status in await fetch_function_statuses(ctx) or ()}
+    count = functools.partial(health.count_dead_letters, process)
+    applications = [description.application for description in descriptions]
+    return {entry.name: await health.read(process, entry, statuses, count) for entry in applications}
 
 
 @contextlib.asynccontextmanager

@@ -83,6 +83,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     source: str = ""
     """See `Application.source`; empty to keep it."""
     checks: Literal["first", "only", "skip"] = "first"
+    redrive: bool = False
+    """Whether a rollback redrives the dead letters of the version that it replaces."""
     canary_s: int = 0
     canary_partitions: int = 1
     allow_untested: bool = False

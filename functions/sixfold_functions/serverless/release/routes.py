@@ -34,6 +34,7 @@ class _ReleaseBody(client.Options, frozen=True, kw_only=True):
 class _RollbackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     number: int | None = None
     force: bool = False
+    redrive: bool = False
 
 
 def routes(gateway: Gateway) -> Sequence[Route]:
@@ -118,7 +119,9 @@ async def _read_release(call: iam.ApiCall, request: Request) -> object:
 
 async def _roll_back(call: iam.ApiCall, request: Request) -> object:
     body = await _read_body(request, _RollbackBody)
-    return await client.start_rollback(call, request.path_params["name"], number=body.number, force=body.force)
+    return await client.start_rollback(
+        call, request.path_params["name"], number=body.number, force=body.force, redrive=body.redrive
+    )
 
 
 async def _promote(call: iam.ApiCall, request: Request) -> object:

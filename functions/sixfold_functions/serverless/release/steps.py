@@ -311,6 +311,22 @@ async def redrive(version: Version, ctx: StepContext) -> int:
     return await redrive(ctx.process, version)
 
 
+@step(retry=Retry(attempts_max=5), timeout_s=CHECKS_TIMEOUT_S)
+async def handle_left_letters(plan: Plan, ctx: StepContext) -> int:
+    """Counts or redrives the dead letters of the version that a rollback has replaced. Returns how many it has redriven."""
+    from sixfold_functions.serverless.canary.dead_letters import handle_left
+
+    alias = plan.previous
+    if alias is None:
+        return 0
+    is_canary = alias.canary is not None and alias.number == plan.candidate.number  # of a run that was terminated
+    number = alias.canary.number if alias.canary and is_canary else alias.number
+    catalog = await STORE.read(ctx.process)
+    redriven, left = await handle_left(ctx.process, catalog, alias.application, number, should_redrive=plan.redrive)
+    await _update(ctx, left_letters=left)
+    return redriven
+
+
 @step(retry=_UNTIL_DONE)
 async def finish(ending: Ending, ctx: StepContext) -> None:
     """Stores the result, and deletes old versions and releases. Raises ReleaseError for a success that was aborted."""
@@ -337,7 +353,7 @@ async def finish(ending: Ending, ctx: StepContext) -> None:
 
 STEPS = (
     *(admit, check, publish, shift_canary, watch_canary, shift_all, wait_for_new_workers),
-    *(restore_alias, wait_for_old_workers, redrive, finish),
+    *(restore_alias, wait_for_old_workers, redrive, handle_left_letters, finish),
 )
 
 

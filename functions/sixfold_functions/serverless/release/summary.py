@@ -17,7 +17,7 @@ def summarize(release: Release) -> str:
         canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
     elif release.canary_time.missing:
         canary_end = f", and waits for {release.canary_time.missing}"
-    redriven = f"; dead letters redriven: {release.redriven}" if release.redriven else ""
+    redriven = _describe_redrive(release)
     kind = "rollback" if release.is_rollback else "release"
     return {
         ReleaseState.CHECKING: f"checking the {kind} of {name}",
@@ -41,6 +41,19 @@ def _format_remarks(release: Release) -> str:
         remarks += f"; it changes {', '.join(release.changed_settings)}"
     if release.paused:
         remarks += f"; it has not run the paused {', '.join(release.paused)} (see `sixfold resume`)"
+    if release.is_rollback:
+        remarks += _describe_redrive(release) + _describe_left_letters(release)
     if release.left_out:
         remarks += f"; left out: {', '.join(release.left_out)}"
     return remarks
+
+
+def _describe_redrive(release: Release) -> str:
+    return f"; dead letters redriven: {release.redriven}" if release.redriven else ""
+
+
+def _describe_left_letters(release: Release) -> str:
+    if release.left_letters is None:
+        return f"; {release.reason}" if release.reason else ""
+    count = sum(release.left_letters.counts.values())
+    return f"; version {release.left_letters.number} has left {count:,} dead letter{'s' * (count != 1)}"

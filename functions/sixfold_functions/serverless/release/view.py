@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from rich.table import Table
 
 from sixfold import clock as clocks
 from sixfold.cli import output
@@ -20,6 +23,9 @@ from sixfold_functions.serverless.model import (
     ReleaseState,
     Version,
 )
+
+if TYPE_CHECKING:
+    from sixfold_functions.serverless.health import Health
 
 RELEASES_SHOWN = 5
 _COMPARISON_INTERVAL_S = 5.0
@@ -86,7 +92,15 @@ def format_result(release: Release) -> Markup:
     return styled("[red]{}[/red]" if release.has_failed else "[green]{}[/green]", text)
 
 
-def format_applications(descriptions: Sequence[Description]) -> View:
+def advise_redrive(release: Release) -> list[View]:
+    """Returns the commands that redrive the dead letters which a rollback has left."""
+    if release.left_letters is None:
+        return []
+    commands = [f"  sixfold dlq redrive {name} --all" for name in release.left_letters.counts]
+    return ["To redrive them, with any older dead letters of the function:", *commands]
+
+
+def format_applications(descriptions: Sequence[Description], health: Mapping[str, Sequence[Health]]) -> View:
     """Returns a table with a row for each application."""
     if not descriptions:
         return "No application is released. Release one with `sixfold release app.py`."
@@ -95,14 +109,34 @@ def format_applications(descriptions: Sequence[Description]) -> View:
         {
             "Application": lambda description: description.application.name,
             "Live": _format_live,
-            "Functions": lambda description: [
-                status.function + " (paused)" * (status.function in description.paused)
-                for status in description.functions
-            ],
-            "Workers": lambda description: sum(len(status.workers) for status in description.functions),
+            "Functions": lambda description: _list_functions(description, health[description.application.name]),
+            "Workers": _count_workers,
             "Last release": lambda description: description.releases[0].state if description.releases else None,
         },
     )
+
+
+def _list_functions(description: Description, health: Sequence[Health]) -> list[str]:
+    if description.application.kind == "lambda":
+        mappings = [styled("mapping of {} ({})", entry.topics[0], _format_health(entry)) for entry in health]
+        return [*mappings] or ["no mapping"]
+    return [
+        styled("{} ({})", entry.function, _format_health(entry, is_paused=entry.function in description.paused))
+        for entry in health
+    ]
+
+
+def _count_workers(description: Description) -> int | str:
+    if description.application.kind == "lambda":
+        return "on demand"
+    return sum(len(status.workers) for status in description.functions)
+
+
+def _format_health(health: Health, *, is_paused: bool = False) -> Markup:
+    status, problems = health.status, health.list_problems()
+    word = "paused" if is_paused and status.is_healthy else status.status  # the gateway's status is some seconds old
+    is_bad = problems or not status.is_healthy
+    return styled("[red]{}[/red]" if is_bad else "{}", ", ".join([word, *problems]))
 
 
 def _format_live(description: Description) -> str:
@@ -114,7 +148,7 @@ def _format_live(description: Description) -> str:
     return f"{alias.number}, canary {alias.canary.number}" if alias.canary else str(alias.number)
 
 
-def format_application(description: Description) -> list[View]:
+def format_application(description: Description, health: Sequence[Health]) -> list[View]:
     """Returns tables of an application's versions, functions and last releases."""
     versions = table(
         description.versions,
@@ -123,30 +157,42 @@ def format_application(description: Description) -> list[View]:
             "Alias": lambda version: _list_aliases(description, version),
             "Created": lambda version: clocks.format_second(version.created_at_ms),
             "By": lambda version: _shorten_arn(version.created_by),
-            "Code": lambda version: version.code.digest[:12],
+            "Code": _format_code,
             "Memory": lambda version: f"{version.configuration.memory_mb} MB",
             "Role": lambda version: version.configuration.role_arn.rpartition("/")[2],
             "Variables": lambda version: version.configuration.variable_names,
         },
     )
-    views: list[View] = [output.fit(versions, "By", "Code", "Variables")]
+    views: list[View] = [output.fit(versions, "By", "Variables", "Role")]
     if secrets := [name for alias in description.aliases for name in alias.secrets.names]:
         views.append(f"Secrets of all versions: {', '.join(secrets)}")
-    if description.functions:
-        functions = table(
-            description.functions,
-            {
-                "Function": "function",
-                "Workers": lambda status: _format_workers(status, is_paused=status.function in description.paused),
-                "Problem": _format_problem,
-            },
-        )
-        views.append(output.fit(functions))
+    if health:
+        views.append(output.fit(_build_functions_table(description, health)))
     for release in description.releases[:RELEASES_SHOWN]:
         views.append(f"{clocks.format_second(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
         if release.finished_at_ms is None:
             views += [f"  {_format_comparison(comparison)}" for comparison in release.comparisons]
     return views
+
+
+def _format_code(version: Version) -> str:
+    return f"commit {version.code.commit[:8]}" if version.code.commit else version.code.digest[:12]
+
+
+def _build_functions_table(description: Description, health: Sequence[Health]) -> Table:
+    if description.application.kind == "lambda":
+        columns = {"Status": _format_health, "Problem": lambda entry: entry.status.reason}
+        return table(health, {"Mapping of": "topics", "Consumer group": "function", **columns})
+    statuses, paused = {status.function: status for status in description.functions}, description.paused
+    return table(
+        health,
+        {
+            "Function": "function",
+            "Status": lambda entry: _format_health(entry, is_paused=entry.function in paused),
+            "Workers": lambda entry: _format_workers(statuses.get(entry.function), is_paused=entry.function in paused),
+            "Problem": lambda entry: _format_problem(statuses.get(entry.function)) or entry.status.reason,
+        },
+    )
 
 
 def _list_aliases(description: Description, version: Version) -> list[str]:
@@ -160,7 +206,9 @@ def _list_aliases(description: Description, version: Version) -> list[str]:
     return names
 
 
-def _format_workers(status: FunctionStatus, *, is_paused: bool) -> list[str]:
+def _format_workers(status: FunctionStatus | None, *, is_paused: bool) -> list[str]:
+    if status is None:
+        return ["none"]
     counts = collections.Counter(
         (worker.number, "paused" if is_paused and worker.state == "running" else worker.state)
         for worker in status.workers
@@ -169,7 +217,9 @@ def _format_workers(status: FunctionStatus, *, is_paused: bool) -> list[str]:
     return parts or ["sleeping" if status.sleep else "none"]
 
 
-def _format_problem(status: FunctionStatus) -> str:
+def _format_problem(status: FunctionStatus | None) -> str:
+    if status is None:
+        return ""
     return status.problem or next((worker.reason for worker in status.workers if worker.state == "waiting"), "")
 
 

@@ -43,7 +43,14 @@ async def _roll_out(plan: Plan, run: Run) -> Ending:
         await run.step(steps.watch_canary, (rollout, started_at_ms))
     await run.step(steps.shift_all, rollout)
     await run.step(steps.wait_for_new_workers, rollout)
-    return Ending(ReleaseState.RELEASED)
+    return await _end_rollback(plan, run) if plan.release.is_rollback else Ending(ReleaseState.RELEASED)
+
+
+async def _end_rollback(plan: Plan, run: Run) -> Ending:
+    try:
+        return Ending(ReleaseState.RELEASED, redriven=await run.step(steps.handle_left_letters, plan))
+    except StepError as error:  # no reason to return to the bad version
+        return Ending(ReleaseState.RELEASED, f"dead letters may wait ({error.error_message}); see `sixfold dlq list`")
 
 
 async def _undo(plan: Plan, run: Run, state: ReleaseState, reason: str) -> Ending:

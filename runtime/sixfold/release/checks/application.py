@@ -11,6 +11,7 @@ from sixfold.bus.base import TopicSpec
 from sixfold.cli import user_code
 from sixfold.functions import AnyFunction, DuplicateFunctionError
 from sixfold.process import Process
+from sixfold.release import stored_functions
 from sixfold.release.checks import continuity, events, tables
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Request
@@ -43,6 +44,8 @@ class Checks:
             tables=tables.describe(self._functions),
             workflows=tuple(self._owners),
             functions=continuity.describe(self._consumers),
+            stored_types=events.describe_types(self._functions),
+            stored_functions=stored_functions.describe(self._consumers),
         )
 
     def check_code(self) -> Report:

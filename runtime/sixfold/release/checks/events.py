@@ -18,7 +18,7 @@ from sixfold.release.checks.protocol import EventSchema, Request
 from sixfold.schema_registry import registration
 from sixfold.schema_registry.client import RegistryClient
 from sixfold.schema_registry.settings import RegistrySettings, format_subject_name, from_environment
-from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility
+from sixfold_events import DecodeError, Event, EventDefinitionError, avro, compatibility, stored_types
 from sixfold_events.type_registry import TypeRegistry, list_frozen_directories
 from sixfold_events.types.system import SchemaAnnounced
 
@@ -55,6 +55,12 @@ def list_usages(functions: Sequence[AnyFunction]) -> list[Usage]:
             readers = tuple(function for function in functions if cls in (*function.on, *function.reads))
             usages.append(Usage(cls, event, readers))
     return usages
+
+
+def describe_types(functions: Sequence[AnyFunction]) -> tuple[stored_types.StoredType, ...]:
+    """Returns `Manifest.stored_types`."""
+    classes = dict.fromkeys(cls for function in functions for cls in function.event_classes)
+    return tuple(stored_types.describe(cls) for cls in classes if cls.__module__.partition(".")[0] != "sixfold_events")
 
 
 async def find_problems(process: Process, usages: Sequence[Usage], request: Request) -> list[str]:

@@ -7,7 +7,9 @@ from typing import Any
 import msgspec
 
 from sixfold.bus.acls import Acl
+from sixfold.release.stored_functions import StoredFunction
 from sixfold.state.declarations import Input
+from sixfold_events.stored_types import StoredType
 
 NAMES = ("code", "resources", "schemas", "topics", "functions", "workflows")
 """The checks, in their order."""
@@ -41,6 +43,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     workflows: tuple[str, ...] = ()
     functions: dict[str, Layout] = {}
     """By name. `NAME.key-by` is part of NAME."""
+    stored_types: tuple[StoredType, ...] = ()
+    """For commands and the gateway, as is `stored_functions`."""
+    stored_functions: tuple[StoredFunction, ...] = ()
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):

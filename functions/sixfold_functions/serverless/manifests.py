@@ -1,0 +1,81 @@
+"""Tells commands and the gateway what the live versions declare. Released code wrote their manifests, and can lie."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Collection, Sequence
+
+import msgspec
+import structlog
+
+from sixfold import errors, released
+from sixfold.catalog import load_catalog
+from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
+from sixfold.process import Process
+from sixfold.release import stored_functions
+from sixfold.release.checks.protocol import Manifest
+from sixfold_events.stored_types import StoredType
+from sixfold_events.types.serverless import ServerlessCatalogChanged
+from sixfold_functions.serverless.build.objects import read_manifest
+from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
+from sixfold_functions.serverless.model import LIVE, Version
+
+TYPES_MAX = 1000
+"""How many event types of one application are known without its code."""
+
+
+class _Cache:
+    def __init__(self, process: Process) -> None:
+        process.registry.add(ServerlessCatalogChanged)  # a command may have loaded only its own types
+        self.by_version_id: dict[str, released.Application] = {}
+
+
+async def list_applications(process: Process) -> list[released.Application]:
+    """Implements `Capability.applications`."""
+    if not await process.require_bus().topics([STORE.topic.name]):
+        return []
+    cache = await process.resources.get(_Cache)
+    catalog = await STORE.read(process)
+    aliases = filter(None, (catalog.get_alias(name, LIVE) for name in sorted(catalog[APPLICATIONS])))
+    versions = [catalog.get_version(alias.application, alias.number) for alias in aliases]
+    applications = {
+        version.id: cache.by_version_id.get(version.id) or await _load(process, version)
+        for version in versions
+        if version is not None and version.declarations
+    }
+    cache.by_version_id = applications
+    return list(applications.values())
+
+
+async def _load(process: Process, version: Version) -> released.Application:
+    try:
+        manifest = await read_manifest(process, version)
+    except (msgspec.DecodeError, RecursionError) as error:  # one application must not hide the others
+        log = structlog.get_logger().bind(application=version.application)
+        log.warning("its manifest cannot be read; release it again", action="manifest.invalid", error=str(error))
+        manifest = Manifest()
+    names = tuple(declaration.name for declaration in version.declarations)
+    types = await asyncio.to_thread(_restrict_types, manifest.stored_types[:TYPES_MAX])
+    return released.Application(version.application, names, functools.partial(_rebuild, manifest, names), types)
+
+
+def _restrict_types(types: Sequence[StoredType]) -> tuple[StoredType, ...]:
+    """Removes the types of the services, and adds an obstacle to those that would write their topics."""
+    installed = load_catalog()
+    reserved = {spec.name for spec in installed.topics}
+    return tuple(
+        msgspec.structs.replace(stored, obstacle=f"its topic {stored.topic} belongs to a service or a function")
+        if stored.topic in reserved or stored.topic.endswith(INTERNAL_TOPIC_SUFFIXES)
+        else stored
+        for stored in types
+        if stored.type not in installed.events
+    )
+
+
+def _rebuild(manifest: Manifest, names: Collection[str]) -> list[AnyFunction]:
+    """Returns only functions with one of `names`, which the trusted check `names` has accepted."""
+    by_name = {stored.name: stored for stored in manifest.stored_functions if stored.name in names}
+    if sum(len(stored.on) + len(stored.emits) + len(stored.key_by) for stored in by_name.values()) > 10 * TYPES_MAX:
+        raise errors.UsageError("the functions of this application have too many event types; name it with --app FILE")
+    return [function for function in stored_functions.rebuild([*by_name.values()]) if function.name in names]

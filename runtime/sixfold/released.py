@@ -1,0 +1,97 @@
+"""Finds the functions and event types of released applications, whose code only their sandboxes may import."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from sixfold import capability, errors
+from sixfold.bus.base import TopicSpec
+from sixfold.catalog import Catalog
+from sixfold.files import content_store
+from sixfold.functions import AnyFunction
+from sixfold.process import Process
+from sixfold_events import Event, EventDefinitionError, avro, stored_types
+from sixfold_events.stored_types import StoredType
+
+
+class Application(NamedTuple):
+    """The live version of a released application. `Capability.applications` returns these."""
+
+    name: str
+    function_names: tuple[str, ...]
+    load_functions: Callable[[], Sequence[AnyFunction]]
+    """Returns placeholders with the topics and tables of its functions."""
+    types: tuple[StoredType, ...]
+    """None has the name of a type of the services. One with a topic of theirs has an obstacle."""
+
+
+class StoredTypeError(errors.UsageError):
+    """The stored schema of an event type is not enough to publish its events."""
+
+
+def may_exist(data_dir: Path) -> bool:
+    """Whether anything can have been released in a data directory. If not, a command need not open the bus."""
+    return (data_dir / content_store.DIRECTORY).exists()
+
+
+async def list_applications(process: Process, catalog: Catalog) -> list[Application]:
+    """Returns the released applications. Raises BusError."""
+    readers = [installed.applications for installed in catalog.capabilities if installed.applications]
+    if not may_exist(process.data_dir):
+        return []
+    return [application for name in readers for application in await capability.resolve(name)(process)]
+
+
+async def load_functions(process: Process, catalog: Catalog, name: str) -> dict[str, AnyFunction]:
+    """Returns placeholders for all functions of the application that has the function `name`; none if there is none."""
+    for application in await list_applications(process, catalog):
+        if name in application.function_names:
+            return {function.name: function for function in application.load_functions()}
+    return {}
+
+
+def load_type(applications: Sequence[Application], name: str) -> type[Event]:
+    """Returns a class for `name`, one of `list_type_names`, in its newest version.
+
+    Raises StoredTypeError if only the real class can encode it, or if applications declare it differently.
+    """
+    matches = [(owner.name, stored) for owner in applications for stored in owner.types if stored.type == name]
+    advice = "name its code with --app FILE, for the gateway in `sixfold --app FILE up`"
+    newest = max(stored.version for _, stored in matches)
+    try:
+        classes = [stored_types.rebuild(stored) for _, stored in matches if stored.version == newest]
+    except EventDefinitionError as error:
+        raise StoredTypeError(f"the stored schema of {name} is not enough: {error}; {advice}") from error
+    routes = {(stored.topic, stored.format, stored.key) for _, stored in matches if not stored.obstacle}
+    schemas = {msgspec.json.encode(avro.to_declared_form(avro.codec(cls).schema)) for cls in classes}
+    if len(routes) > 1 or len(schemas) > 1 or len({stored.topic for _, stored in matches}) > 1:
+        owners = ", ".join(sorted({owner for owner, _ in matches}))
+        raise StoredTypeError(f"expected one declaration of {name}, found different ones in {owners}; {advice}")
+    return classes[0]
+
+
+def is_stored(cls: type[Event]) -> bool:
+    """Whether `cls` is a result of `load_type`."""
+    return cls.__module__ == stored_types.MODULE
+
+
+def list_type_names(applications: Sequence[Application], topic: str | None = None) -> list[str]:
+    """Returns the names of the event types of `applications`, or only of those on `topic`."""
+    types = (stored for application in applications for stored in application.types)
+    return sorted({stored.type for stored in types if topic in (None, stored.topic)})
+
+
+async def fetch_topic(process: Process, cls: type[Event]) -> TopicSpec:
+    """Returns the topic of a class from `load_type`. Raises StoredTypeError if the workers have not created it."""
+    declared = cls.__event__
+    spec = (await process.require_bus().topics([declared.topic])).get(declared.topic)
+    if spec is None:
+        raise StoredTypeError(
+            f"the topic {declared.topic} of {declared.type} does not exist; wait until its release has ended, or "
+            "create it with `sixfold topics create`"
+        )
+    return spec
