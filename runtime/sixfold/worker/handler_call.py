@@ -32,6 +32,11 @@ class ResultError(errors.DeclarationError):
 class HookError(errors.DeclarationError):
     """An `around=` hook did not yield exactly once."""
 
+    @property
+    def has_handler_returned(self) -> bool:
+        """Whether the hook yielded again after a successful call."""
+        return str(self.__cause__) == "generator didn't stop"
+
 
 def create_context(effects: Effects | BatchEffects) -> Context | BatchContext:
     """Returns the context of an async handler."""

@@ -12,7 +12,7 @@ from sixfold import key_by, topics
 from sixfold.bus.base import LATEST, Bus, TopicPartition
 from sixfold.files import private_files
 from sixfold.functions import AnyFunction
-from sixfold.supervisor import control
+from sixfold.state import journal
 
 StartOffsets = tuple[tuple[TopicPartition, int], ...]
 """The first offset to read in each partition. A partition that is not named is read from its beginning."""
@@ -70,4 +70,4 @@ def load(data_dir: Path, function: AnyFunction) -> StartOffsets | None:
 
 
 def _get_path(data_dir: Path, function: AnyFunction) -> Path:
-    return data_dir / control.DIRECTORY / f"{function.name}.start-offsets"
+    return data_dir / journal.DIRECTORY / f"{function.name}.start-offsets"

@@ -202,6 +202,8 @@ class Attempt:
                 reason=str(failure),
                 where=tracebacks.locate_user_code(error),
             )
+        if isinstance(error, handler_call.HookError) and error.has_handler_returned:
+            return AttemptResult("completed", failure=failure)  # the step has had its effect
         if isinstance(error, errors.DeclarationError):
             return AttemptResult("unrunnable", failure=failure)
         if not self._workflow.is_retryable(error):

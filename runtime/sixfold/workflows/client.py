@@ -464,8 +464,16 @@ class RunHandle(RunControl, Generic[R]):
                 if (data := await reader.read_reply(self.id, offset)) is not None:
                     return codec.decode(data, f"the reply of {self._label}")
                 if info is not None and info.offset >= offset:
-                    self._check_running(info, "it keeps the signal, and does not reply")
+                    await self._check_may_reply(info, offset)
         raise AssertionError
+
+    async def _check_may_reply(self, info: RunInfo, request_offset: int) -> None:
+        if info.has_ended and not info.may_restart:
+            unreceived = await self._client.reader.read_unreceived_signals(self.id)
+            if all(entry.request_offset != request_offset for entry in unreceived):
+                problem = f"{self._label} has received the signal, and has ended as {info.status} without a reply"
+                raise RunEndedError(problem, info)
+        self._check_running(info, "it keeps the signal, and does not reply")
 
     async def unreceived_signals(self) -> list[Any]:
         """Returns the signals that the run has not received, oldest first. It includes those from after its end."""

@@ -163,7 +163,9 @@ class Workflow(Generic[E, R]):
         fields, id_field = value_types.index_fields(self.on), self.by[self.on]
         values = {name: field.info.get_default() for name, field in fields.items() if field.info.get_default}
         (id_type,) = fields[id_field].types.classes
-        event: Event = instances.construct(self.on, values | {id_field: id_type(run_id)}, fields.keys() - {id_field})
+        values[id_field] = id_type(run_id)
+        event: Event = instances.construct(self.on, values, fields.keys() - {id_field})
+        instances.set_attributes(event, instances.derive_attributes(self.on, values))
         return event
 
     def starts_on_signal(self, event_type: str) -> bool:

@@ -240,7 +240,7 @@ class Execution:
             )
         if start.version > workflow.version:
             raise StuckError(
-                f"the run has version {start.version}, but this code has version={workflow.version}; deploy the newer "
+                f"the run needs version {start.version}, but this code has version={workflow.version}; deploy the newer "
                 f"code, or let this code continue it with `sixfold runs resume --version {workflow.version}`"
             )
 

@@ -316,6 +316,14 @@ def _load_attributes(cls: type, values: dict[str, Any], record: _Record) -> dict
             raise RowTypeError(
                 f"{cls.__name__}.{name} now gets another value; compute it from the fields alone, as it was computed"
             )
+    if new_names := attributes.keys() - {*(record.attributes or ()), *record.derived}:
+        again = instances.derive_attributes(cls, values)
+        for name in sorted(new_names):
+            if _compute_checksum(attributes[name]) != _compute_checksum(again.get(name)):
+                raise RowTypeError(
+                    f"it lacks the attribute {cls.__name__}.{name}, which would have another value in each replay; "
+                    "give it a constant default while older runs are open"
+                )
     for name, node in (record.attributes or {}).items():
         attributes[name] = _load(node, value_types.get_attribute_types(cls, name))
     return attributes

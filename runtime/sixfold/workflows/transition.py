@@ -412,8 +412,10 @@ class Transition:
         old_version, info.version = info.version, version
         try:
             execution = await self._load_execution()
-        except StuckError:
+        except StuckError as error:
             info.version = old_version
+            if version != old_version:
+                raise type(error)(f"version {version} is rejected, so it keeps {old_version}: {error}") from error
             raise
         if not execution.has_started:
             self._start_version = self._message.number

@@ -135,3 +135,25 @@ async def test_an_error_that_arrives_as_its_base_class_is_logged() -> None:
             await harness.publish(Order())
             await harness.until_idle()
     assert any("`except KeyError` does not catch it" in log["event"] for log in logs)
+
+
+async def test_a_hook_that_yields_twice_does_not_repeat_a_step_that_has_succeeded(tmp_path: Path) -> None:
+    calls: list[str] = []
+
+    async def hook(argument: Any, ctx: Any) -> AsyncIterator[None]:
+        yield
+        yield
+
+    async def charge() -> None:
+        calls.append("charge")
+
+    @workflow(steps=[charge], around=hook)
+    async def pay(order: Order, run: Run) -> None:
+        await run.step(charge)
+
+    for events in ([Order()], []):
+        async with Harness(pay, data_dir=tmp_path) as harness:
+            await harness.publish(*events)
+            await harness.until_idle()
+            assert "must yield exactly once" in str(await harness.client.get_run(pay, Order().order_id).describe())
+    assert calls == ["charge"]

@@ -264,10 +264,10 @@ async def test_runs_with_two_histories_under_one_version_can_be_separated(tmp_pa
     statuses = await run_until_idle(declare_checkout(1, checks_from=1), tmp_path, Order(order_id="new"))
     assert (statuses["new"], "resume --version" in statuses["old"]) == ("running", True)  # found at the start
     fixed = declare_checkout(2, checks_from=2)
-    assert (await run_until_idle(fixed, tmp_path, version=3))["new"] != "running"
+    assert "version 3 is rejected, so it keeps 1" in (await run_until_idle(fixed, tmp_path, version=3))["new"]
     assert await run_until_idle(fixed, tmp_path, version=2) == {"old": "running", "new": "running"}
     statuses = await run_until_idle(declare_checkout(1, checks_from=2), tmp_path)
-    assert (statuses["old"], "has version 2, but this code has version=1" in statuses["new"]) == ("running", True)
+    assert (statuses["old"], "needs version 2, but this code has version=1" in statuses["new"]) == ("running", True)
 
 
 def test_a_run_of_another_type_is_stuck() -> None:

@@ -155,7 +155,7 @@ async def test_a_request_gets_the_reply_to_its_own_signal() -> None:
         assert (await handle.describe()).state == {"balance": 3}
         with pytest.raises(RunTimeoutError, match=r"has the signal, but has not replied|no response"):
             await handle.request(Deposit(cents=0), timeout_s=0.05)
-        with pytest.raises(RunEndedError, match="so it keeps the signal, and does not reply"):
+        with pytest.raises(RunEndedError, match="has received the signal, and has ended as completed without a reply"):
             await handle.request(Audit())
         with pytest.raises(RunEndedError, match="does not reach the state 'other'"):
             await handle.wait_for_state("other")

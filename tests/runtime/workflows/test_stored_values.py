@@ -332,3 +332,19 @@ def test_a_default_that_a_waiting_step_got_cannot_change() -> None:
         ChangedCodeError, match=r"entry 2 \(result charge\) has got another value in the field currency"
     ):
         driver.replay(declare_saga(define_payment(("currency", str, "USD"))))
+
+
+def test_an_attribute_that_no_run_has_stored_cannot_differ_between_replays() -> None:
+    @event_type(key="id", format="json", topic="values.accounts")
+    class Account(pydantic.BaseModel):
+        id: str
+        _reference: uuid.UUID = pydantic.PrivateAttr(default_factory=uuid.uuid4)
+
+    @workflow(on=Account, signals=[Booked], signal_with_start=Booked)
+    async def entity(account: Any, run: Run) -> None: ...
+
+    data = entity.encode_event(entity.create_start_event("a"))
+    assert load(data, Account) == load(data, Account)
+    old = pydantic.create_model("Account", id=(str, ...))
+    with pytest.raises(RowTypeError, match=r"lacks the attribute Account\._reference"):
+        load(store(old(id="a"), old), Account)
