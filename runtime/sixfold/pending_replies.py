@@ -60,3 +60,8 @@ class PendingReplies(Generic[T]):
         """Cancels all waiting requests."""
         for future in self._futures.values():
             future.cancel()
+
+    def fail_all(self, error: Exception) -> None:
+        """Makes all waiting requests raise `error`."""
+        for request_id in self._futures:
+            self.fail(request_id, error)

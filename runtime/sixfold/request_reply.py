@@ -21,7 +21,17 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, publisher, topics
 from sixfold.bus import reader
-from sixfold.bus.base import LATEST, Bus, BusError, NewRecord, Position, Record, TopicPartition, UnknownTopicError
+from sixfold.bus.base import (
+    LATEST,
+    Bus,
+    BusError,
+    BusRejectedError,
+    NewRecord,
+    Position,
+    Record,
+    TopicPartition,
+    UnknownTopicError,
+)
 from sixfold.pending_replies import PendingReplies
 from sixfold_events import AnyEvent, Event, Tombstone, cloudevents
 from sixfold_events.event import require_event
@@ -41,6 +51,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 E = TypeVar("E")
 
+_REPLIES_DENIED = (
+    f"not authorized to read {topics.REPLIES.name}, so the request gets no reply, although it may be handled. On Kafka, "
+    "add an ACL for that. In a released function, emit an event or start a child workflow instead"
+)
 HEADER = "sixfold_replyto"
 """Header of a request: the partition of `topics.REPLIES` that its client reads."""
 
@@ -329,6 +343,10 @@ class Client:
             except BusError as error:
                 if not started.done():
                     started.set_exception(error)
+                    return
+                if isinstance(error, BusRejectedError):
+                    self._read_task = None
+                    self._pending.fail_all(BusRejectedError(_REPLIES_DENIED))
                     return
                 structlog.get_logger().warning(
                     "bus unavailable; reading replies will be retried", action="replies", reason=str(error)

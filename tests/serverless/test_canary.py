@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+from tests.runtime.sample_events import run_second_worker
 from tests.serverless import hosts
 from tests.support import buses, naming
 from tests.support.records import create_topic, publish_numbers, read_values
+from tests.support.workflow_driver import Order
 
-from sixfold import pause
+from sixfold import PermanentError, Run, pause, workflow
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.telemetry.metrics import STUCK_RUNS
+from sixfold.testing import Harness, simulation
+from sixfold.worker import runner
 from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.worker.settings import WorkerSettings
+from sixfold.workflows.functions import list_functions
 from sixfold_events.types.system import CountReport, FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.dead_letters import redrive
 from sixfold_functions.serverless.canary.planning import CanaryError, Traffic, plan_canary, rank_numbers
 from sixfold_functions.serverless.canary.reports import Reports
+from sixfold_functions.serverless.canary.verdict import Evidence, Sample, find_missing_evidence
 from sixfold_functions.serverless.catalog import STORE, VERSIONS, format_key
 from sixfold_functions.serverless.model import CanaryTime, Code, Configuration, Declaration, Version
 
@@ -149,3 +157,39 @@ def test_the_counters_of_a_killed_worker_count_but_its_gauges_do_not() -> None:
     during, recent = reports.summarize("count", "old", 2), reports.summarize("count", "old")
     assert (during.records, during.running, recent.records) == (23, 0, 1023)
     assert reports.summarize("count", "new", 2).first_failures == 1, "a stuck run is a failure"
+
+
+@pytest.mark.parametrize(
+    ("behavior", "successes", "failures", "missing"),
+    [("works", 5, 0, ""), ("hangs", 5, 0, "the end of a step"), ("raises", 0, 10, "5 successful events")],
+)
+def test_a_workflow_is_judged_by_its_steps(behavior: str, successes: int, failures: int, missing: str) -> None:
+    async def charge() -> None:
+        if behavior == "raises":
+            raise PermanentError("a bug")
+
+    async def ship() -> None:
+        await asyncio.Event().wait()
+
+    @workflow(steps=[charge, ship], name="count", start="earliest")
+    async def fulfil(order: Order, run: Run) -> None:
+        await run.step(charge)
+        if behavior == "hangs":
+            await run.step(ship)
+
+    async def report() -> ProcessMetricsReported:
+        functions = list_functions(fulfil)
+        async with Harness(events=[Order, *functions[1].event_classes]) as harness:
+            await runner.create_topics(harness.bus, functions)
+            async with run_second_worker(harness, functions[0]), run_second_worker(harness, functions[1]) as owner:
+                await harness.publish(*(Order(order_id=str(number)) for number in range(5)))
+                await asyncio.sleep(20)
+                owner.update_gauges()
+                counters = owner.counters
+                return replace(create_report(1, 1), functions=[counters.report()], counts=counters.report_counts())
+
+    reports = Reports({"old"})
+    reports.add(simulation.run(report(), seed=0))
+    sample = reports.summarize("count", "old")
+    assert (sample.successes, sample.first_failures) == (successes, failures)
+    assert find_missing_evidence(Evidence(sample, Sample(), Sample())) == missing

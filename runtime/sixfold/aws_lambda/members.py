@@ -74,15 +74,15 @@ _ADVICE = {
     "DestinationConfig": "only OnFailure is supported",
     "SourceAccessConfigurations": "a mapping uses the system's own connection to the bus; omit it",
 }
-_LOCAL_REGION = re.compile(r"\Aarn:aws:lambda:local:")
+_LOCAL_REGION = re.compile(r"\Aarn:aws:(lambda|kafka):local:")
 
 
 def validate(operation: OperationModel, parameters: Mapping[str, Any]) -> None:
     """Raises AwsError if a parameter violates the model, or asks for something that Sixfold does not do."""
     # The model's patterns accept only AWS's regions.
     names = {
-        member: _LOCAL_REGION.sub("arn:aws:lambda:us-east-1:", parameters[member])
-        for member in ("FunctionName", "Resource")
+        member: _LOCAL_REGION.sub(r"arn:aws:\1:us-east-1:", parameters[member])
+        for member in ("FunctionName", "Resource", "EventSourceArn")
         if member in parameters
     }
     validation.check(operation.input_shape, {**parameters, **names})

@@ -7,6 +7,7 @@ supervisor. Source: Prometheus exposition formats, text format 0.0.4.
 from __future__ import annotations
 
 import bisect
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -74,6 +75,10 @@ class Counters:
     is_waiting: bool = False
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
+    failed_runs: int = 0
+    completed_steps: int | None = None
+    """Set for the owner of a workflow that has steps."""
+    step_age_s: float = 0.0
 
     def __post_init__(self) -> None:
         self.skips = SkippedRecords(self.function)
@@ -98,17 +103,20 @@ class Counters:
         """Returns a copy of the counters, to be published in the process's metrics report."""
         lists = {name: list(value) for name, value in vars(self).items() if isinstance(value, list)}
         values: dict[str, Any] = {**vars(self), **lists, "skipped": self.skipped}
-        del values["skips"], values["stuck_runs"]  # see `report_counts`
+        for name in ("skips", "stuck_runs", "failed_runs", "completed_steps", "step_age_s"):  # see `report_counts`
+            del values[name]
         return FunctionReport(**values)
 
     def report_counts(self) -> list[CountReport]:
-        """Returns the values that only some functions have: skipped records by reason, and stuck runs."""
-        counts = self.skips.report()
+        """Returns the values that only some functions have: skipped records by reason, and those of workflows."""
+        values = {}
         if self.stuck_runs is not None:
-            counts.append(
-                CountReport(metric=STUCK_RUNS.name, labels={"function": self.function}, count=self.stuck_runs)
-            )
-        return counts
+            values |= {STUCK_RUNS: self.stuck_runs, FAILED_RUNS: self.failed_runs}
+        if self.completed_steps is not None:
+            values |= {COMPLETED_STEPS: self.completed_steps, STEP_AGE: math.ceil(self.step_age_s)}
+        labels = {"function": self.function}
+        counts = [CountReport(metric=metric.name, labels=labels, count=count) for metric, count in values.items()]
+        return [*self.skips.report(), *counts]
 
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -182,6 +190,11 @@ GAUGES: dict[str, Metric] = {
 }
 SKIPPED = Metric(skipped_records.METRIC, "counter", "Records that the function skipped, by reason.")
 STUCK_RUNS = Metric("sixfold_workflow_stuck_runs", "gauge", "Runs that wait for a fix of their workflow's code.")
+FAILED_RUNS = Metric("sixfold_workflow_failed_runs_total", "counter", "Runs that have ended as failed.")
+COMPLETED_STEPS = Metric("sixfold_workflow_completed_steps_total", "counter", "Attempts of steps that have succeeded.")
+STEP_AGE = Metric(
+    "sixfold_workflow_step_age_seconds", "gauge", "How long the oldest running attempt of a step has run."
+)
 BREAKER = Metric(
     "sixfold_function_breaker_state", "gauge", "State of the function's circuit breaker: 0 closed, 1 half open, 2 open."
 )
@@ -228,6 +241,9 @@ METRICS: tuple[Metric, ...] = (
     *GAUGES.values(),
     SKIPPED,
     STUCK_RUNS,
+    FAILED_RUNS,
+    COMPLETED_STEPS,
+    STEP_AGE,
     BREAKER,
     HALTED,
     DURATION,

@@ -158,6 +158,8 @@ class Attempt:
         except Exception as error:
             self._count_failure()
             return AttemptResult("completed", data, failures.to_failure(error))
+        counters = self._parts.counters
+        counters.completed_steps = (counters.completed_steps or 0) + 1
         return AttemptResult("completed", data)
 
     def _count_failure(self) -> None:

@@ -105,6 +105,7 @@ class Owner:
         if not is_stored:
             return results  # the partition was lost meanwhile, so the worker drops them
         scheduler.queues[state].stuck_runs += transition.stuck_change
+        self._parts.counters.failed_runs += transition.has_failed
         if transition.queued_ms is not None:
             scheduler.note_queued(state, transition.queued_ms)
         if not transition.started_tasks:
@@ -150,6 +151,9 @@ class Owner:
         counters = self._parts.counters
         counters.running += self._scheduler.running
         counters.stuck_runs = sum(queue.stuck_runs for queue in self._scheduler.queues.values())
+        if self._workflow.steps:
+            counters.completed_steps = counters.completed_steps or 0
+            counters.step_age_s = self._scheduler.measure_step_age_s()
 
 
 def _check_message(message: Message, key: bytes | None) -> None:

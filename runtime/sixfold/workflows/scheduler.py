@@ -209,6 +209,12 @@ class Scheduler:
         """The share of `concurrency` that is in use. Fast steps have few attempts, but others are due."""
         return 1.0 if self._list_due_states() else len(self._attempts) / self._workflow.concurrency
 
+    def measure_step_age_s(self) -> float:
+        """Returns how long the oldest running attempt has run; 0 if none runs."""
+        now_s = self._clock.monotonic()
+        starts_s = (attempt.slot.started_s for attempt in self._attempts)
+        return max((now_s - started_s for started_s in starts_s if started_s is not None), default=0.0)
+
     def list_retry_times_ms(self) -> list[int]:
         return [queue.due_ms for queue in self.queues.values() if queue.due_ms]
 

@@ -73,6 +73,8 @@ class Transition:
         """When the first step that has joined the queue is due; 0 if one has left it."""
         self.stuck_change = 0
         """1 if the run has become stuck, -1 if it is no longer stuck."""
+        self.has_failed = False
+        """Whether the run has just ended as failed."""
         self._workflow = workflow
         self._message = message
         self._effects = effects
@@ -119,6 +121,7 @@ class Transition:
         elif info.status != "stuck" and old_status == "stuck":
             self._rows.delete(store.STUCK + info.id)
         self.stuck_change = (info.status == "stuck") - (old_status == "stuck")
+        self.has_failed = info.status == "failed" and old_status != "failed"
         info.updated_ms, info.offset = self._now_ms, self._effects.record.offset
         if info.has_ended:
             await self._collect_signals()

@@ -34,7 +34,7 @@ BODY: dict[str, Any] = {"Topics": ["orders"], "StartingPosition": "TRIM_HORIZON"
 FAILED = {"OnFailure": {"Destination": "kafka://failed"}}
 FILTERED = {"Filters": [{"Pattern": '{"value": {"a": [1]}}'}]}
 CREATE = "create_event_source_mapping"
-MSK = "arn:aws:kafka:eu-north-1:123456789012:cluster/orders/1"
+MSK = "arn:aws:kafka:local:000000000000:cluster/sixfold/1"
 
 
 def create_mapping(**fields: Any) -> Any:

@@ -6,9 +6,9 @@ import itertools
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
-from sixfold.telemetry.metrics import STUCK_RUNS
+from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, STEP_AGE, STUCK_RUNS
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 from sixfold_functions.serverless.canary.verdict import Sample
 
@@ -18,6 +18,7 @@ class _Entry(NamedTuple):
 
     process: ProcessMetricsReported
     function: FunctionReport
+    step_age_s: int = 0
 
 
 class Reports:
@@ -38,7 +39,7 @@ class Reports:
     def summarize(self, function: str, version_id: str, priority_min: int = 0) -> Sample:
         """Returns the counters of a version's workers that have at least `priority_min`."""
         entries = [
-            _Entry(report, _count_stuck_runs(report, entry))
+            _build_entry(report, entry)
             for report in self._newest.values()
             if report.released_version == version_id and report.priority >= priority_min
             for entry in report.functions
@@ -47,11 +48,19 @@ class Reports:
         return _add_up(sorted(entries, key=lambda entry: entry.process.started_at_ms))
 
 
-def _count_stuck_runs(report: ProcessMetricsReported, entry: FunctionReport) -> FunctionReport:
-    """Counts each stuck run of a workflow as a failure. An error in a workflow's body fails no attempt."""
-    labels = {"function": entry.function}
-    stuck = sum(count.count for count in report.counts if (count.metric, count.labels) == (STUCK_RUNS.name, labels))
-    return msgspec.structs.replace(entry, failures=entry.failures + stuck, first_failures=entry.first_failures + stuck)
+def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _Entry:
+    """A workflow is judged by its steps and runs, because it handles the messages of its inbox also while they fail."""
+    counts = {count.metric: count.count for count in process.counts if count.labels == {"function": report.function}}
+    bad_runs = counts.get(STUCK_RUNS.name, 0) + counts.get(FAILED_RUNS.name, 0)
+    if (steps := counts.get(COMPLETED_STEPS.name)) is None:
+        report = replace(report, skipped=report.skipped + bad_runs)
+    else:
+        failures = report.failures
+        report = replace(
+            report, records=steps, skipped=0, attempts=steps + failures, duration_sum_s=0.0, duration_counts=[]
+        )
+    report = replace(report, failures=report.failures + bad_runs, first_failures=report.first_failures + bad_runs)
+    return _Entry(process, report, counts.get(STEP_AGE.name, 0))
 
 
 def _add_up(entries: Sequence[_Entry]) -> Sample:
@@ -73,6 +82,7 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
         halted=next((report.halted for report in reports if report.halted), ""),
         running=sum(report.running for report in alive),
         retrying=sum(report.retrying for report in alive),
+        step_age_s=max((entry.step_age_s for entry in latest.values() if not entry.process.stopped), default=0),
         skips_history=any(report.start != "earliest" for report in reports),
         has_tried=any(report.records or report.attempts or report.running for report in alive),
     )

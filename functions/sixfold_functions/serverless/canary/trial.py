@@ -42,6 +42,10 @@ class Trial:
     def left_s(self) -> float:
         return max(0.0, self._duration_s - self.time.tested_s)
 
+    @property
+    def overtime_s(self) -> float:
+        return max(0.0, self.time.tested_s - self._duration_s)
+
     def update(self, obstacle: str, now_s: float) -> None:
         """Takes what keeps the canary from being tested now; empty for nothing. `now_s` is monotonic."""
         step_s = 0.0 if self._observed_s is None else min(now_s - self._observed_s, STEP_S_MAX)

@@ -61,6 +61,8 @@ class Sample:
     halted: str = ""
     running: int = 0
     retrying: int = 0
+    step_age_s: int = 0
+    """For a workflow: how long its oldest running step has run."""
     skips_history: bool = False
     """Whether it starts later than at the first record of a partition without a committed offset."""
     has_tried: bool = False
@@ -124,8 +126,11 @@ class Judge:
         return reason if self._suspected_s is not None and now_s - self._suspected_s >= CONFIRMATION_S else ""
 
 
-def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN) -> str:
-    """Returns what the canary must still show before it can pass; empty if nothing. It is the same for a long time."""
+def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN, overtime_s: float = 0.0) -> str:
+    """Returns what the canary must still show before it can pass; empty if nothing.
+
+    `overtime_s` is the tested time since its duration has ended. The steps that ran then must end.
+    """
     canary = evidence.canary
     if canary.successes < successes_min:
         return f"{successes_min} successful events"
@@ -133,6 +138,8 @@ def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN
         return "the retry of a failed event"
     if canary.stalled_s >= STALLED_S and canary.stalled_s > 2 * evidence.stable.stalled_s:
         return "the end of a call"
+    if canary.step_age_s > overtime_s + 1:
+        return "the end of a step"
     return ""
 
 

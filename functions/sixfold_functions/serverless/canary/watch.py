@@ -173,7 +173,9 @@ async def _check_caught_up(bus: Bus, pairs: Sequence[_Pair]) -> bool:
 
 
 def _note_evidence(trial: Trial, evidence: Mapping[_Pair, Evidence]) -> None:
-    missing = {pair: find_missing_evidence(own, trial.successes_min) for pair, own in evidence.items()}
+    missing = {
+        pair: find_missing_evidence(own, trial.successes_min, trial.overtime_s) for pair, own in evidence.items()
+    }
     lacking = [pair for pair, text in missing.items() if text]
     trial.note_evidence(
         ", and ".join(f"{missing[pair]} of {pair.function}" for pair in lacking),

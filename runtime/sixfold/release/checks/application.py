@@ -44,7 +44,7 @@ class Checks:
             tables=tables.describe(self._functions),
             workflows=tuple(self._owners),
             functions=continuity.describe(self._consumers),
-            stored_types=events.describe_types(self._functions),
+            stored_types=events.describe_types(self._functions, user_code.load_client_events(request.entry_point)),
             stored_functions=stored_functions.describe(self._consumers),
         )
 

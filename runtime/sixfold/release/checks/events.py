@@ -57,9 +57,11 @@ def list_usages(functions: Sequence[AnyFunction]) -> list[Usage]:
     return usages
 
 
-def describe_types(functions: Sequence[AnyFunction]) -> tuple[stored_types.StoredType, ...]:
+def describe_types(
+    functions: Sequence[AnyFunction], client_events: Sequence[type[Event]]
+) -> tuple[stored_types.StoredType, ...]:
     """Returns `Manifest.stored_types`."""
-    classes = dict.fromkeys(cls for function in functions for cls in function.event_classes)
+    classes = dict.fromkeys([*(cls for function in functions for cls in function.event_classes), *client_events])
     return tuple(stored_types.describe(cls) for cls in classes if cls.__module__.partition(".")[0] != "sixfold_events")
 
 

@@ -9,15 +9,18 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from tests.runtime.sample_events import Order
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, topics
 from sixfold.bus import embedded
 from sixfold.bus.acls import AccessList, Acl
 from sixfold.bus.base import BusRejectedError, Cleanup, NewRecord, RecordTooLargeError, TopicPartition, TopicSpec
 from sixfold.bus.embedded import Settings, authorizer, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
+from sixfold.request_reply import Client
+from sixfold_events.type_registry import TypeRegistry
 
 CLOCK = clocks.SystemClock()
 OWN = TopicSpec(name="own.dlq", partitions=1, cleanup=Cleanup.COMPACT, record_bytes_max=2000)
@@ -162,3 +165,14 @@ async def test_a_missing_or_ended_token_allows_nothing(directory: Path) -> None:
         async with bus:
             with pytest.raises(BusRejectedError, match="expected the token"):
                 await bus.topics()
+
+
+async def test_a_request_fails_immediately_if_its_reply_cannot_be_read(owner: EmbeddedBus, directory: Path) -> None:
+    await owner.create_topics([topics.REPLIES, topics.SCHEMAS, TopicSpec(name=Order.__event__.topic)])
+    acls = tuple(
+        Acl("topic", name, topics.WRITE) for name in (topics.REPLIES.name, topics.SCHEMAS.name, Order.__event__.topic)
+    )
+    async with connect(directory, AccessList(acls)) as bus:
+        client = Client(bus, TypeRegistry([Order]))
+        with pytest.raises(BusRejectedError, match=r"not authorized to read system\.replies"):
+            await client.request(Order(number=1), timeout_s=HANG_TIMEOUT_S)
