@@ -7,7 +7,6 @@ import json
 import os
 import re
 import sys
-import tempfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,7 @@ from tests.support.handler_messages import FILE, read_messages
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Batch, Retry
+from sixfold import Batch, Retry, platform
 from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambda_function
 from sixfold.bus import NewRecord, Record, TopicSpec
 from sixfold.cli import user_code
@@ -127,17 +126,17 @@ asyncio.run(invoke.call(lambda_function(endless), b"{}", process=process, reques
 """
 
 
-async def test_the_process_of_a_handler_ends_with_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setenv("TMPDIR", str(tmp_path))
+async def test_the_process_of_a_handler_ends_with_its_parent() -> None:
     parent = await asyncio.create_subprocess_exec(sys.executable, "-c", PARENT)
     [pid] = await eventually(read_messages, "the handler is called")
+    variables = platform.read_process_file(pid, "environ").split(b"\0")
+    [home] = [variable.removeprefix(b"HOME=") for variable in variables if variable.startswith(b"HOME=")]
+    assert os.access(home, os.F_OK)
     parent.kill()
     await parent.wait()
     await eventually(lambda: not leftovers.is_alive(pid), "the handler's process has ended", 10)
-    assert len(os.listdir(tmp_path)) > 1
     await run_to_dead_letters(lambda_function(lambda_handlers.values, topics="orders"), order(1))
-    assert os.listdir(tmp_path) == ["told"], "the next process deletes its files"
+    await eventually(lambda: not os.access(home, os.F_OK), "the next process deletes its files")
 
 
 async def test_a_handler_must_be_importable() -> None:

@@ -15,6 +15,8 @@ from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, document, run_kms
 from tests.support import buses, projects
 
+from sixfold import encryption, topics
+from sixfold.bus.acls import Acl
 from sixfold.capability import Capability
 from sixfold.files import system_file
 from sixfold.process import Process
@@ -59,7 +61,9 @@ async def create_version(process: Process, application: str = NAME, **configurat
     files = {"probe.py": _PROBE, "requirements.txt": "sixfold[services]"}
     version = await projects.store_version(process, files, application=application, entry_point="probe.py")
     version, _ = await installation.lock_dependencies(process, version, None)
-    return replace(version, configuration=Configuration(**configuration))
+    requests, replies = encryption.get_key_topics() or ("", "")
+    acls = (Acl("topic", requests, topics.WRITE), Acl("topic", replies, topics.READ))
+    return replace(version, configuration=Configuration(**configuration), acls=acls)
 
 
 @contextlib.asynccontextmanager
