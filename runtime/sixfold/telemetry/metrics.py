@@ -109,7 +109,7 @@ class Counters:
 
     def report_counts(self) -> list[CountReport]:
         """Returns the values that only some functions have: skipped records by reason, and those of workflows."""
-        values = {}
+        values: dict[Metric, int] = {}
         if self.stuck_runs is not None:
             values |= {STUCK_RUNS: self.stuck_runs, FAILED_RUNS: self.failed_runs}
         if self.completed_steps is not None:
