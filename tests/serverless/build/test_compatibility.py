@@ -272,3 +272,11 @@ async def test_open_windows_keep_their_definition(shop: Shop) -> None:
     result = await shop.check_functions(shop.load_mail(f"windows={spec.replace('1e9', '60')}", live))
     assert "'sums' is now Tumbling(size_s=60), but has rows of Tumbling(size_s=1000000000)" in result
     assert "whose open windows will not close" in await shop.check_functions(shop.load_mail("", live))
+
+
+@embedded_only
+async def test_the_manifest_has_the_types_that_only_clients_publish(shop: Shop) -> None:
+    rated = "class Rated(Event, type='shopTOKEN.rated'):\n    stars: int"
+    source = f"from sixfold import App\n{rated}\napp = App('shop', events=[Rated])"
+    manifest = shop.load(workflow=source).check_code().manifest
+    assert {stored.type.rpartition(".")[2] for stored in manifest.stored_types} == {"placed", "counted", "rated"}
