@@ -14,7 +14,7 @@ from tests.support import buses, naming
 from tests.support.records import create_topic, publish_numbers, read_values
 from tests.support.workflow_driver import Order
 
-from sixfold import PermanentError, Run, pause, workflow
+from sixfold import PermanentError, Retry, Run, pause, step, workflow
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
@@ -29,7 +29,7 @@ from sixfold_functions.serverless.canary import trial
 from sixfold_functions.serverless.canary.dead_letters import redrive
 from sixfold_functions.serverless.canary.planning import CanaryError, Traffic, plan_canary, rank_numbers
 from sixfold_functions.serverless.canary.reports import Reports
-from sixfold_functions.serverless.canary.verdict import Evidence, Sample, find_missing_evidence
+from sixfold_functions.serverless.canary.verdict import Evidence, Judge, Sample, StepSample, find_missing_evidence
 from sixfold_functions.serverless.catalog import STORE, VERSIONS, format_key
 from sixfold_functions.serverless.model import CanaryTime, Code, Configuration, Declaration, Version
 
@@ -161,20 +161,26 @@ def test_the_counters_of_a_killed_worker_count_but_its_gauges_do_not() -> None:
 
 @pytest.mark.parametrize(
     ("behavior", "successes", "failures", "missing"),
-    [("works", 5, 0, ""), ("hangs", 5, 0, "the end of a step"), ("raises", 0, 10, "5 successful events")],
+    [
+        ("works", 5, 0, ""),
+        ("hangs", 5, 0, "the end of a step"),
+        ("raises", 0, 10, "5 successful events"),
+        ("times out", 5, 5, "a success of the step ship"),
+    ],
 )
 def test_a_workflow_is_judged_by_its_steps(behavior: str, successes: int, failures: int, missing: str) -> None:
     async def charge() -> None:
         if behavior == "raises":
             raise PermanentError("a bug")
 
+    @step(timeout_s=1 if behavior == "times out" else 60, retry=Retry(backoff_s=600, backoff_max_s=600))
     async def ship() -> None:
         await asyncio.Event().wait()
 
     @workflow(steps=[charge, ship], name="count", start="earliest")
     async def fulfil(order: Order, run: Run) -> None:
         await run.step(charge)
-        if behavior == "hangs":
+        if behavior != "works":
             await run.step(ship)
 
     async def report() -> ProcessMetricsReported:
@@ -193,3 +199,17 @@ def test_a_workflow_is_judged_by_its_steps(behavior: str, successes: int, failur
     sample = reports.summarize("count", "old")
     assert (sample.successes, sample.first_failures) == (successes, failures)
     assert find_missing_evidence(Evidence(sample, Sample(), Sample())) == missing
+
+
+@pytest.mark.parametrize(("deposit", "is_worse"), [(StepSample(0, 7), True), (StepSample(38, 0), False)])
+def test_other_steps_and_declined_runs_do_not_hide_a_broken_step(deposit: StepSample, is_worse: bool) -> None:
+    def add_up(**steps: StepSample) -> Sample:
+        successes, failures = map(sum, zip(*steps.values(), strict=True))
+        return Sample(
+            records=successes, attempts=successes + failures, failures=failures, first_failures=failures, steps=steps
+        )
+
+    old = add_up(withdraw=StepSample(255, 15), deposit=StepSample(255, 0))
+    canary = add_up(withdraw=StepSample(38, 2), deposit=deposit)
+    reason = Judge().judge(Evidence(canary, old, old), 0.0, is_final=True)
+    assert reason == ("7 of its 7 calls of the step deposit failed, and 0 of 255 with the old version" * is_worse)

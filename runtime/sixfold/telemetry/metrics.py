@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import bisect
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -76,8 +77,10 @@ class Counters:
     stuck_runs: int | None = None
     """Set for the owner of a workflow."""
     failed_runs: int = 0
-    completed_steps: int | None = None
-    """Set for the owner of a workflow that has steps."""
+    completed_steps: Counter[str] = field(default_factory=Counter)
+    """By name. It has each step of the workflow, also before its first attempt."""
+    failed_steps: Counter[str] = field(default_factory=Counter)
+    """First attempts, by name."""
     step_age_s: float = 0.0
 
     def __post_init__(self) -> None:
@@ -103,8 +106,8 @@ class Counters:
         """Returns a copy of the counters, to be published in the process's metrics report."""
         lists = {name: list(value) for name, value in vars(self).items() if isinstance(value, list)}
         values: dict[str, Any] = {**vars(self), **lists, "skipped": self.skipped}
-        for name in ("skips", "stuck_runs", "failed_runs", "completed_steps", "step_age_s"):  # see `report_counts`
-            del values[name]
+        for name in ("skips", "stuck_runs", "failed_runs", "completed_steps", "failed_steps", "step_age_s"):
+            del values[name]  # see `report_counts`
         return FunctionReport(**values)
 
     def report_counts(self) -> list[CountReport]:
@@ -112,10 +115,15 @@ class Counters:
         values: dict[Metric, int] = {}
         if self.stuck_runs is not None:
             values |= {STUCK_RUNS: self.stuck_runs, FAILED_RUNS: self.failed_runs}
-        if self.completed_steps is not None:
-            values |= {COMPLETED_STEPS: self.completed_steps, STEP_AGE: math.ceil(self.step_age_s)}
+        if self.completed_steps:
+            values[STEP_AGE] = math.ceil(self.step_age_s)
         labels = {"function": self.function}
         counts = [CountReport(metric=metric.name, labels=labels, count=count) for metric, count in values.items()]
+        counts += [
+            CountReport(metric=metric.name, labels={**labels, "step": step}, count=by_step[step])
+            for metric, by_step in ((COMPLETED_STEPS, self.completed_steps), (FAILED_STEPS, self.failed_steps))
+            for step in self.completed_steps
+        ]
         return [*self.skips.report(), *counts]
 
 
@@ -191,7 +199,8 @@ GAUGES: dict[str, Metric] = {
 SKIPPED = Metric(skipped_records.METRIC, "counter", "Records that the function skipped, by reason.")
 STUCK_RUNS = Metric("sixfold_workflow_stuck_runs", "gauge", "Runs that wait for a fix of their workflow's code.")
 FAILED_RUNS = Metric("sixfold_workflow_failed_runs_total", "counter", "Runs that have ended as failed.")
-COMPLETED_STEPS = Metric("sixfold_workflow_completed_steps_total", "counter", "Attempts of steps that have succeeded.")
+COMPLETED_STEPS = Metric("sixfold_workflow_completed_steps_total", "counter", "Attempts that have succeeded, by step.")
+FAILED_STEPS = Metric("sixfold_workflow_failed_steps_total", "counter", "First attempts that have failed, by step.")
 STEP_AGE = Metric(
     "sixfold_workflow_step_age_seconds", "gauge", "How long the oldest running attempt of a step has run."
 )
@@ -243,6 +252,7 @@ METRICS: tuple[Metric, ...] = (
     STUCK_RUNS,
     FAILED_RUNS,
     COMPLETED_STEPS,
+    FAILED_STEPS,
     STEP_AGE,
     BREAKER,
     HALTED,

@@ -158,13 +158,13 @@ class Attempt:
         except Exception as error:
             self._count_failure()
             return AttemptResult("completed", data, failures.to_failure(error))
-        counters = self._parts.counters
-        counters.completed_steps = (counters.completed_steps or 0) + 1
+        self._parts.counters.completed_steps[step.name] += 1
         return AttemptResult("completed", data)
 
     def _count_failure(self) -> None:
         self._parts.counters.failures += 1
         self._parts.counters.first_failures += self.task.attempt == 1
+        self._parts.counters.failed_steps[self.task.name] += self.task.attempt == 1
 
     def _create_context(self) -> StepContext:
         assert self.step is not None

@@ -151,9 +151,9 @@ class Owner:
         counters = self._parts.counters
         counters.running += self._scheduler.running
         counters.stuck_runs = sum(queue.stuck_runs for queue in self._scheduler.queues.values())
-        if self._workflow.steps:
-            counters.completed_steps = counters.completed_steps or 0
-            counters.step_age_s = self._scheduler.measure_step_age_s()
+        counters.step_age_s = self._scheduler.measure_step_age_s()
+        for name in self._workflow.steps:
+            counters.completed_steps.setdefault(name, 0)
 
 
 def _check_message(message: Message, key: bytes | None) -> None:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, STEP_AGE, STUCK_RUNS
+from sixfold.telemetry.metrics import COMPLETED_STEPS, FAILED_RUNS, FAILED_STEPS, STEP_AGE, STUCK_RUNS, Metric
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
-from sixfold_functions.serverless.canary.verdict import Sample
+from sixfold_functions.serverless.canary.verdict import Sample, StepSample
 
 
 class _Entry(NamedTuple):
@@ -52,10 +53,10 @@ def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _En
     """A workflow is judged by its steps and runs, because it handles the messages of its inbox also while they fail."""
     counts = {count.metric: count.count for count in process.counts if count.labels == {"function": report.function}}
     bad_runs = counts.get(STUCK_RUNS.name, 0) + counts.get(FAILED_RUNS.name, 0)
-    if (steps := counts.get(COMPLETED_STEPS.name)) is None:
+    if STEP_AGE.name not in counts:  # a function, or a workflow without steps
         report = replace(report, skipped=report.skipped + bad_runs)
     else:
-        failures = report.failures
+        steps, failures = _count_steps([_Entry(process, report)], COMPLETED_STEPS).total(), report.failures
         report = replace(
             report, records=steps, skipped=0, attempts=steps + failures, duration_sum_s=0.0, duration_counts=[]
         )
@@ -63,7 +64,17 @@ def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _En
     return _Entry(process, report, counts.get(STEP_AGE.name, 0))
 
 
+def _count_steps(entries: Sequence[_Entry], metric: Metric) -> Counter[str]:
+    totals: Counter[str] = Counter()
+    for entry in entries:
+        for count in entry.process.counts:
+            if count.metric == metric.name and count.labels.get("function") == entry.function.function:
+                totals[count.labels.get("step", "")] += count.count
+    return totals
+
+
 def _add_up(entries: Sequence[_Entry]) -> Sample:
+    completed, failed = _count_steps(entries, COMPLETED_STEPS), _count_steps(entries, FAILED_STEPS)
     reports = [entry.function for entry in entries]
     latest = {entry.process.process: entry for entry in entries}
     alive = [entry.function for entry in latest.values() if not entry.process.stopped]
@@ -82,6 +93,7 @@ def _add_up(entries: Sequence[_Entry]) -> Sample:
         halted=next((report.halted for report in reports if report.halted), ""),
         running=sum(report.running for report in alive),
         retrying=sum(report.retrying for report in alive),
+        steps={name: StepSample(completed[name], failed[name]) for name in completed},
         step_age_s=max((entry.step_age_s for entry in latest.values() if not entry.process.stopped), default=0),
         skips_history=any(report.start != "earliest" for report in reports),
         has_tried=any(report.records or report.attempts or report.running for report in alive),

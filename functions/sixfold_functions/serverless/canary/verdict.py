@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from sixfold.telemetry.metrics import BOUNDS_S
@@ -41,6 +42,22 @@ CONFIRMATION_S = 0.5
 """Evidence must last this long, so that both versions have reported a fault that they share."""
 
 
+class StepSample(NamedTuple):
+    """The counters of one step of a workflow."""
+
+    successes: int = 0
+    first_failures: int = 0
+
+    @property
+    def calls(self) -> int:
+        """A lower bound, because a call can fail first and then succeed."""
+        return max(self.successes, self.first_failures)
+
+    @property
+    def has_only_failed(self) -> bool:
+        return bool(self.first_failures) and not self.successes
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Sample:
     """The counters of one version of a function over all its processes, and the state of its partitions."""
@@ -61,6 +78,8 @@ class Sample:
     halted: str = ""
     running: int = 0
     retrying: int = 0
+    steps: Mapping[str, StepSample] = dataclasses.field(default_factory=dict)
+    """For a workflow, by name. In a sum, the other steps would hide one that always fails."""
     step_age_s: int = 0
     """For a workflow: how long its oldest running step has run."""
     skips_history: bool = False
@@ -112,7 +131,8 @@ class Judge:
             return f"it has crashed {canary.crashes} times, and the old version {evidence.stable.crashes} times"
         significance = FINAL_SIGNIFICANCE if is_final else SIGNIFICANCE
         reason = (
-            _compare_failures(evidence, significance)
+            _compare_steps(evidence, significance)
+            or _compare_failures(evidence, significance)
             or _compare_durations(evidence, significance)
             or _compare_progress(evidence)
             or (_check_success(evidence, ONLY_FAILED_SIGNIFICANCE) if is_due else "")
@@ -140,6 +160,9 @@ def find_missing_evidence(evidence: Evidence, successes_min: int = SUCCESSES_MIN
         return "the end of a call"
     if canary.step_age_s > overtime_s + 1:
         return "the end of a step"
+    for name, step in canary.steps.items():
+        if step.has_only_failed and not evidence.recent.steps.get(name, StepSample()).has_only_failed:
+            return f"a success of the step {name}"
     return ""
 
 
@@ -195,6 +218,18 @@ def _compare_failures(evidence: Evidence, significance: float) -> str:
             return (
                 f"{count} of its {_count_events(canary)} events {outcome}, and {other_count} of "
                 f"{_count_events(reference)} with the old version"
+            )
+    return ""
+
+
+def _compare_steps(evidence: Evidence, significance: float) -> str:
+    for name, step in evidence.canary.steps.items():
+        other = evidence.reference.steps.get(name, StepSample())
+        share = _compute_share(step.calls, other.calls)
+        if compute_p_value(step.first_failures, other.first_failures, share) < significance:
+            return (
+                f"{step.first_failures} of its {step.calls} calls of the step {name} failed, and "
+                f"{other.first_failures} of {other.calls} with the old version"
             )
     return ""
 
