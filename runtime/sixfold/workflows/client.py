@@ -457,7 +457,7 @@ class RunHandle(RunControl, Generic[R]):
         codec, reader = stored_values.get_codec(reply_type), self._client.reader
         offset = (await self._send_signal(event, is_request=True)).offset
         info: RunInfo | None = None
-        async with self._limit_wait(timeout_s, lambda: info, "has the signal, but has not replied"):
+        async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
             for delay_s in _iter_delays_s(_WATCH_S_MAX):
                 await asyncio.sleep(delay_s)
                 info = await reader.read_info(self.id)

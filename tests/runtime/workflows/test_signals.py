@@ -153,7 +153,7 @@ async def test_a_request_gets_the_reply_to_its_own_signal() -> None:
         replies = await asyncio.gather(*(handle.request(Deposit(), decimal.Decimal) for _ in range(3)))
         assert (sorted(map(str, replies)), await reached) == (["0.01", "0.02", "0.03"], 3)
         assert (await handle.describe()).state == {"balance": 3}
-        with pytest.raises(RunTimeoutError, match=r"has the signal, but has not replied|no response"):
+        with pytest.raises(RunTimeoutError, match=r"has not replied to the signal|no response"):
             await handle.request(Deposit(cents=0), timeout_s=0.05)
         with pytest.raises(RunEndedError, match="has received the signal, and has ended as completed without a reply"):
             await handle.request(Audit())
