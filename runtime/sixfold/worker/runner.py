@@ -90,12 +90,13 @@ async def run_with_watchdog(
             await worker_task
     except asyncio.CancelledError:
         worker_task.cancel()
+        worker_task.add_done_callback(_discard_result)
         await asyncio.wait([worker_task])
         raise
     finally:
         watchdog_task.cancel()
-        with contextlib.suppress(asyncio.CancelledError, StuckError):
-            await watchdog_task
+        watchdog_task.add_done_callback(_discard_result)
+        await asyncio.wait([watchdog_task])  # unlike `await watchdog_task`, this raises only the caller's cancellation
 
 
 async def _watch(worker: Worker, stopping: asyncio.Event, clock: clocks.Clock, settings: WorkerSettings) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import re
+import types
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -41,6 +42,7 @@ from sixfold.telemetry.metrics import INTERVAL_S
 from sixfold.testing import Harness, ManualClock
 from sixfold.worker import runner
 from sixfold.worker.runner import FunctionRunner, create_topics, run_functions
+from sixfold.worker.settings import WorkerSettings
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
 
@@ -250,3 +252,19 @@ async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus:
     expected_message = f"3 records of {topic}:0 were deleted before {summer.name} read them"
     assert [line["log_level"] for line in logs if line["event"] == expected_message] == ["warning"]
     assert {reason.value: count for reason, count in run.counters.skips.counts.items()} == {"deleted": 3}
+
+
+@pytest.mark.parametrize("iterations", range(1, 7))
+async def test_a_crash_does_not_swallow_a_cancellation(iterations: int) -> None:
+    """The runner would restart the worker, and never end. The seed 1944 of the workflow model found this."""
+
+    async def crash(stopping: asyncio.Event) -> None:
+        raise RuntimeError("a crash")
+
+    worker = cast("Any", types.SimpleNamespace(function=billing, run=crash))
+    task = asyncio.create_task(runner.run_with_watchdog(worker, asyncio.Event(), CLOCK, WorkerSettings()))
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    is_cancelled = task.cancel()
+    with pytest.raises(asyncio.CancelledError if is_cancelled else RuntimeError):
+        await task
