@@ -138,7 +138,7 @@ async def test_a_user_or_role_may_not_do_what_an_operator_may(gateway: RunningGa
             "commits/{revision:path}/statuses",
         )
         review += ("protections", "pulls/{number}/checks", "pulls/{number}/diff")
-        releases = ("", "/releases", "/releases/{release}", "/rollback", "/promotion")
+        releases = ("", "/releases", "/releases/{release}", "/rollback", "/promotion", "/configuration")
         assert allowed_paths - {f"{prefix}/{{repository}}/info/refs" for prefix in ("/git", "/v1/repos")} == {
             *(f"/git/{{repository}}/{last}" for last in (*transport, *review)),
             *(f"/v1/repos/{{repository}}/{last}" for last in transport),
