@@ -96,8 +96,12 @@ async def join_group(
     *,
     member: str | None = None,
     own_bytes_max: int | None = None,
+    predecessor: Member | None = None,
 ) -> AsyncIterator[Member]:
-    """A member of a group in another process, which is killed at the end. `own_bytes_max` limits its private memory."""
+    """A member of a group in another process, which is killed at the end. `own_bytes_max` limits its private memory.
+
+    `predecessor` is killed just before it joins. On a busy machine, the start of a process takes longer than a session.
+    """
     options = _encode((place, group, topics, member, own_bytes_max)).decode().strip()
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.support.members", options),
@@ -108,7 +112,10 @@ async def join_group(
     )
     handle = Member(process)
     try:
-        assert await handle.read_reply() == "joined"
+        assert await handle.read_reply() == "started"
+        if predecessor is not None:
+            await predecessor.kill()
+        assert await handle.call("join") == "joined"
         yield handle
     finally:
         await handle.kill()
@@ -181,16 +188,19 @@ async def _main(options: str) -> None:
     if own_bytes_max is not None:
         resource.setrlimit(resource.RLIMIT_DATA, (own_bytes_max, own_bytes_max))
     loop = asyncio.get_running_loop()
-    async with buses.open_bus(place) as bus, bus.subscribe(group, topics, member=member) as consumer:
-        operations = _Operations(consumer)
-        _send_reply("joined")
-        while line := await loop.run_in_executor(None, sys.stdin.readline):
-            operation, arguments = _decode(line)
-            try:
-                call = getattr(operations, operation, None) or getattr(consumer, operation)
-                _send_reply(await call(**arguments))
-            except Exception as error:
-                _send_reply({"failed": repr(error)})
+    async with buses.open_bus(place) as bus:
+        _send_reply("started")
+        await loop.run_in_executor(None, sys.stdin.readline)
+        async with bus.subscribe(group, topics, member=member) as consumer:
+            operations = _Operations(consumer)
+            _send_reply("joined")
+            while line := await loop.run_in_executor(None, sys.stdin.readline):
+                operation, arguments = _decode(line)
+                try:
+                    call = getattr(operations, operation, None) or getattr(consumer, operation)
+                    _send_reply(await call(**arguments))
+                except Exception as error:
+                    _send_reply({"failed": repr(error)})
 
 
 def _send_reply(reply: object) -> None:

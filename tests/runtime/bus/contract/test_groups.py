@@ -356,8 +356,7 @@ async def test_a_static_member_keeps_its_partitions_until_its_session_times_out(
     ):
         first_assignment, survivor_assignment = await first.wait_for_assignment(2), survivor.assignment()
         moves.calls.clear()
-        await first.kill()
-        async with members.join_group(bus_location, group, [topic], member="host.f.0") as second:
+        async with members.join_group(bus_location, group, [topic], member="host.f.0", predecessor=first) as second:
             await waiting.wait_until_equal(lambda: second.call("assignment"), first_assignment)
             assert survivor.assignment() == survivor_assignment
             assert {event for event, _ in moves.calls} <= {"assigned"}
