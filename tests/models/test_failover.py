@@ -70,7 +70,7 @@ def simulate(scenario: Callable[[Cluster], Coroutine[Any, Any, None]], names: st
         ("partition", 2.2),
         ("full disk", 6.0),
         ("hanging disk", 25.0),
-        ("pause of MariaDB", 22.0),
+        ("pause of MariaDB", 2.2),
     ],
 )
 def test_one_replica_replaces_a_failed_primary_within_a_limit(fault: str, limit_s: float) -> None:
@@ -88,6 +88,7 @@ def test_one_replica_replaces_a_failed_primary_within_a_limit(fault: str, limit_
     [
         *[("lost quorum", "a"), ("wrong clock", "a"), ("partition", "ab"), ("full disk", "ab")],
         *[("partition", "b"), ("late receiving", "b"), ("pause of the process", "b"), ("wrong clock", "b")],
+        *[("pause of MariaDB", "ab"), ("pause of MariaDB", "b"), ("pause of the process", "ab")],
     ],
 )
 def test_a_fault_that_a_failover_does_not_fix_causes_none(fault: str, names: str) -> None:
@@ -95,6 +96,32 @@ def test_a_fault_that_a_failover_does_not_fix_causes_none(fault: str, names: str
         await asyncio.gather(*(failover.inject(cluster.machines[name], fault, 6.0) for name in names))
         await failover.wait_until_healthy(cluster)
         assert not cluster.count("is promoting")
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_without_a_quorum_a_switchover_keeps_the_primary(is_idle: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        primary, cluster.is_idle = cluster.machines["a"], is_idle
+        async with FAULTS["lost quorum"](primary):
+            await failover.inject(cluster.machines["b"], "switch-over", 20.0)
+            assert (primary.role, primary.is_writable) == (election.PRIMARY, True)
+
+    simulate(scenario)
+
+
+def test_a_claimant_that_must_wait_for_the_former_primary_keeps_running() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        primary, replica = cluster.machines["a"], cluster.machines["b"]
+        mariadb = replica.mariadb
+        async with FAULTS["slow comparison"](primary), FAULTS["slow applier"](replica):
+            cluster.write(files.DDL)
+            await asyncio.sleep(0.1)
+            await failover.inject(primary, "kill of MariaDB", 0.0)
+            await failover.wait_for_commit(cluster, 10.0)
+        assert cluster.count("b is promoting") == 1
+        assert (primary.role, replica.mariadb) == (election.PRIMARY, mariadb)
 
     simulate(scenario)
 

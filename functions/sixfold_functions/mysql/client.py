@@ -244,6 +244,10 @@ def _switchover_error(name: str, server: str, servers: list[DatabaseServerReport
     )
     if primary := find_primary(servers):
         message += f" Server {primary.server} stays the primary."
+        if primary.commit_wait_ms > COMMIT_WAIT_MS_MAX:
+            return DatabaseError(f"{message} No server can take over without a quorum; see: sixfold doctor")
+        if primary.message:
+            return DatabaseError(f"{message} Try again when that statement has ended; see: sixfold mysql status {name}")
         if primary.tables_without_key:
             message += f" Tables without a primary key slow replicas down: {', '.join(primary.tables_without_key)}."
     return DatabaseError(f"{message} Try again when the lag is lower; see: sixfold mysql status {name}")

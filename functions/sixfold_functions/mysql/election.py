@@ -48,7 +48,8 @@ class Election:
         """The server that is the primary or has the first claim; empty if there is none."""
         self.reports: dict[str, DatabaseServerReported] = {}
         """The last report of each server that is not silent."""
-        self._timeout_reports = max(2, -(-failover_ms // REPORT_MS))
+        self.timeout_reports = max(2, -(-failover_ms // REPORT_MS))
+        """A server has failed if it is silent for this number of reports."""
         self._servers = frozenset(servers)
         self._now = 0
         self._last_seen = dict.fromkeys(servers, 0)
@@ -64,7 +65,7 @@ class Election:
         self._last_seen = {
             server: seen_at
             for server, seen_at in self._last_seen.items()
-            if self._now - seen_at <= self._timeout_reports
+            if self._now - seen_at <= self.timeout_reports
         }
         self.reports = {
             server: server_report for server, server_report in self.reports.items() if server in self._last_seen
@@ -97,6 +98,19 @@ class Election:
             for server, report in self.reports.items()
             if report.role == REPLICA and not report.disk_problem
         }
+
+    @property
+    def ready_replicas(self) -> dict[str, DatabaseServerReported]:
+        """The other servers that can take over at once: they are healthy, verified, and have little lag."""
+        return {
+            server: report
+            for server, report in self.healthy_replicas.items()
+            if server != self.name and report.verdict == VERIFIED and report.lag_ms < LAG_MS_MAX
+        }
+
+    def list_current_replicas(self, gtid: str) -> list[str]:
+        """Returns the ready replicas whose last transaction is `gtid`."""
+        return [server for server, report in self.ready_replicas.items() if report.gtid == gtid]
 
     @property
     def preferred(self) -> str:
@@ -135,4 +149,4 @@ class Election:
         names = [report.server for report in candidates if report.verdict != PENDING]
         if not names and self._may_promote_pending():
             names = [report.server for report in candidates]
-        return self.name in names and self._now - self._vacant_since >= names.index(self.name) * self._timeout_reports
+        return self.name in names and self._now - self._vacant_since >= names.index(self.name) * self.timeout_reports

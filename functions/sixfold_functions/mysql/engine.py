@@ -27,8 +27,10 @@ from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions import debian
 from sixfold_functions.mysql import accounts, bootstrap, diagnostics, disk, fulltext, scheduler, settings, versions
 from sixfold_functions.mysql.accounts import OPERATOR
+from sixfold_functions.mysql.comparison.catalog import ER_LOCK_WAIT_TIMEOUT
+from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.primary import Comparer, Triggers
-from sixfold_functions.mysql.comparison.verdict import VerdictReader, Verification, mark_as_copy
+from sixfold_functions.mysql.comparison.verdict import VerdictReader, Verification, build_progress_update, mark_as_copy
 from sixfold_functions.mysql.election import VERIFIED
 from sixfold_functions.mysql.errors import (
     ApplyError,
@@ -568,18 +570,30 @@ class Engine:
             raise ApplyError("replication waits for a row that a prepared XA transaction has locked", position.sequence)
         return position
 
+    async def catch_up(self, gtid: Gtid) -> bool:
+        """Waits up to a second until this replica has applied the transaction `gtid`. Returns whether it has.
+
+        Closes the connections that block replication. Raises PositionError if the replica is already past `gtid`.
+        """
+        applied = await self.read_applied_gtid()
+        if applied.sequence < gtid.sequence:
+            if await self.admin.values(f"SELECT MASTER_GTID_WAIT('{gtid}', 1)") != ["0"]:
+                await self.disconnect(await self.find_blockers())
+                return False
+            applied = await self.read_applied_gtid()
+        if applied != gtid:
+            raise PositionError(
+                f"expected the durable transaction {str(gtid) or 'none'} as the last one, found {applied}"
+            )
+        return True
+
     async def wait_for_gtid(self, gtid: Gtid) -> None:
         """Waits until this replica has applied the transaction `gtid`, then stops replication.
 
         Raises PositionError if the replica is already past `gtid`.
         """
-        while (applied := await self.read_applied_gtid()).sequence < gtid.sequence:
-            if await self.admin.values(f"SELECT MASTER_GTID_WAIT('{gtid}', 1)") != ["0"]:
-                await self.disconnect(await self.find_blockers())
-        if applied != gtid:
-            raise PositionError(
-                f"expected the durable transaction {str(gtid) or 'none'} as the last one, found {applied}"
-            )
+        while not await self.catch_up(gtid):
+            pass
         await self.admin.execute("STOP SLAVE", "RESET SLAVE ALL")
 
     @contextlib.asynccontextmanager
@@ -612,12 +626,16 @@ class Engine:
         """Commits a transaction which notes that `server` has become the primary."""
         await self.admin.execute(f"INSERT INTO sixfold.promotions SET server={protocol.quote(server)}")
 
-    async def read_verification(self, server: str = "", *, cached: bool = False) -> Verification:
+    async def read_verification(
+        self, server: str = "", ddl: DdlHistory | None = None, *, cached: bool = False
+    ) -> Verification:
         """Returns whether the data equals the primary's. The last primary itself is verified, if its name is `server`.
 
-        With `cached`, the call is cheap, but the result may miss DDL that is just being applied.
+        For `ddl`, see `VerdictReader.read`. With `cached`, the call is cheap, but the result may miss DDL that is just
+        being applied.
         """
-        verification = await (self._verdicts if cached else VerdictReader()).read(self.admin)
+        self._verdicts = self._verdicts if cached else VerdictReader()
+        verification = await self._verdicts.read(self.admin, ddl)
         if verification.verdict != VERIFIED and await self._was_last_primary(server):
             return verification._replace(verdict=VERIFIED)
         return verification
@@ -630,9 +648,9 @@ class Engine:
         rows = await self.admin.query("SELECT server FROM sixfold.promotions ORDER BY number DESC LIMIT 1")
         return rows[0]["server"] if rows else ""
 
-    async def prepare_comparisons(self, server: str, after: Gtid, *, is_verified: bool) -> None:
+    async def prepare_comparisons(self, server: str, after: Gtid, ddl: DdlHistory, *, is_verified: bool) -> None:
         """Makes the data of `server`, whose last transaction is `after`, the truth. Call it before `commit_promotion`."""
-        self._comparer = Comparer(self.connect, self._checkpoint, self._clock)
+        self._comparer = Comparer(self.connect, ddl, self._checkpoint, self._clock)
         was_primary = await self._was_last_primary(server)
         await self._comparer.prepare(after.sequence, is_verified=is_verified, was_primary=was_primary)
 
@@ -647,11 +665,25 @@ class Engine:
         await self.scheduler.resume(self.admin)
         await self.admin.execute("SET GLOBAL read_only=0")
 
-    async def drain_writes(self) -> None:
-        """Rejects further writes of applications. Returns when no commit is under way."""
+    async def commit_probe(self) -> None:
+        """Commits a transaction without effect, so it waits while the volume has no quorum. It may be cancelled."""
+        with contextlib.closing(await self.connect()) as connection:
+            await connection.execute(build_progress_update("probe", str(clocks.now_ms(self._clock))))
+
+    async def drain_writes(self, timeout_s: int) -> bool:
+        """Rejects further writes of applications. Returns True when no commit is under way.
+
+        New writes wait for the running ones. If those take more than `timeout_s`, it returns False, and writes continue.
+        """
         await self.scheduler.suspend(self.admin)
-        await self.admin.execute("SET GLOBAL read_only=1")
+        try:
+            await self.admin.execute(f"SET STATEMENT lock_wait_timeout={timeout_s} FOR SET GLOBAL read_only=1")
+        except SqlError as error:
+            if error.code != ER_LOCK_WAIT_TIMEOUT:
+                raise
+            return False
         await self.scheduler.save_all(self.admin)
+        return True
 
     async def ping(self) -> None:
         """Returns when the server has responded, also with an error. It may run beside other methods."""

@@ -29,6 +29,7 @@ from sixfold_events.types.mysql import (
 )
 from sixfold_functions.mysql import election, engine, topics
 from sixfold_functions.mysql.accounts import REPLICA
+from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.errors import DatabaseError, PositionError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
@@ -72,6 +73,8 @@ class BinlogFeed:
         """Whether the engine's last transaction was found in the volume."""
         self.sent_sequence = 0
         """The sequence number of the last transaction that the engine has got since its start."""
+        self.ddl = DdlHistory()
+        """The DDL that the engine has got or executed since its start."""
         self._rejection: PositionError | None = None
         self._password = secrets.token_hex(16)  # MariaDB writes it to a file, so each process makes a new one
         self._sent: collections.deque[tuple[int, int]] = collections.deque(maxlen=100_000)
@@ -114,6 +117,8 @@ class BinlogFeed:
             self._rejection = outcome
             return
         self.is_verified = True
+        for event in outcome.events:
+            self.ddl.add(event)
         self.sent_sequence = outcome.gtid.sequence if outcome.gtid else self.sent_sequence
         if outcome.gtid and (not self._sent or outcome.at_ms - self._sent[-1][1] >= _LAG_STEP_MS):
             self._sent.append((outcome.gtid.sequence, outcome.at_ms))
@@ -237,14 +242,9 @@ class Member:
         """Returns when a user has asked to make a replica the primary, and that replica has little lag."""
         await self._wait_until(lambda: self.election.preferred)
 
-    async def wait_for_replica(self, get_gtid: Callable[[], Gtid], server: str = "") -> str:
-        """Waits until a healthy replica, or the replica `server`, is verified at `get_gtid()`. Returns its name."""
-        while True:
-            for name, report in self.election.healthy_replicas.items():
-                is_right = report.gtid == str(get_gtid()) and report.verdict == election.VERIFIED
-                if server in ("", name) and name != self.name and is_right:
-                    return name
-            await self._event_received.wait()
+    async def wait_for_replica(self, get_gtid: Callable[[], Gtid], server: str) -> None:
+        """Waits until the replica `server` is healthy, and verified at `get_gtid()`."""
+        await self._wait_until(lambda: server in self.election.list_current_replicas(str(get_gtid())))
 
     async def lead(self, work: Callable[[Recorder], Coroutine[Any, Any, None]]) -> None:
         """Makes this server the volume's writer, so that no earlier primary can commit, and then calls `work`.
@@ -314,10 +314,6 @@ class ComparisonTriggers:
     def is_urgent(self) -> bool:
         """Whether a switch-over waits for the comparison."""
         return bool(self._member.election.requested)
-
-    def pop_first_ddl(self) -> int:
-        """Returns the sequence number of the first DDL statement since the last call; 0 if there was none."""
-        return self._recorder.pop_first_ddl()
 
     def report(self, **fields: int) -> None:
         """Changes fields of the primary's status report."""

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator
 
 from sixfold import clock as clocks
 from sixfold_functions.mysql import addresses, election, health, proxy_protocol, topics
 from sixfold_functions.mysql.backup import primary, snapshots
+from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.verdict import Verification
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import ApplyError, DatabaseError, DivergedError, EngineError, PositionError
@@ -21,11 +23,12 @@ from sixfold_functions.mysql.replication.binlog import START, Gtid
 from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.volume import client as volumes
 
-PING_S = 1.0
 RESPONSE_TIMEOUT_S = 20.0
-"""MariaDB is killed if it does not respond within this time."""
-DRAIN_TIMEOUT_S = 3.0
-"""How long a primary that hands over waits for running writes. Those that take longer fail."""
+"""MariaDB is killed if it does not respond within this time; the primary's earlier, if a replica is ready."""
+DRAIN_TIMEOUT_S = 3
+"""How long a primary that stops or hands over waits for running writes. Then a stop ends them; a switch-over waits."""
+DRAIN_RETRY_S = 7.0
+"""How long writes continue until a switch-over tries that again."""
 CATCH_UP_TIMEOUT_S = 1.0
 """How long writes pause for the target of a switch-over to apply the last commits. Then the primary continues."""
 APPLY_TIMEOUT_S = 2.0
@@ -34,6 +37,10 @@ VERIFY_TIMEOUT_S = 30.0
 """An unverified replica that stays ahead of the primary for this time is rebuilt: it has non-durable transactions."""
 FAILURES_MAX = 3
 """A server is rebuilt from a snapshot after this number of failures without progress."""
+
+
+class _ClaimWithdrawnError(DatabaseError):
+    """The server has won the election, but must not become the primary. It is still a replica."""
 
 
 class Server:
@@ -120,8 +127,9 @@ class Server:
         names = [member.host, member.database.host]
         await engine.start(database=member.database, host=host, port=port, names=names, options=options)
         self._applied = await engine.read_gtid()
+        member.feed.ddl = DdlHistory(self._applied.sequence)
         # The first report needs the verdict. A claim that must be withdrawn makes the other servers wait again.
-        self._report_verdict(await engine.read_verification(member.name))
+        self._report_verdict(await engine.read_verification(member.name, member.feed.ddl))
         await member.feed.attach(engine)
         member.update(role=election.UNVERIFIED, port=engine.port, pid=engine.pid, message="", needs_bootstrap=True)
         self._has_no_commits = True
@@ -178,6 +186,15 @@ class Server:
 
     async def _take_roles(self) -> None:
         member = self._member
+        while True:
+            try:
+                return await self._follow_and_lead()
+            except _ClaimWithdrawnError as error:
+                member.logger.info("the server stays a replica", action="mysql.server.withdrawn", reason=str(error))
+                member.update(role=election.UNVERIFIED)
+
+    async def _follow_and_lead(self) -> None:
+        member = self._member
         await self._poll_replication()
         election_task = asyncio.create_task(race(member.wait_until_elected(), self._wait_for_stop()))
         try:
@@ -196,9 +213,24 @@ class Server:
     async def _watch_responses(self) -> None:
         """Raises DatabaseError if MariaDB hangs. Other steps may wait for good reasons, such as a lost quorum."""
         while True:
-            await self._process.clock.sleep(PING_S)
+            await self._process.clock.sleep(REPORT_S)
             async with self._limit_response_time():
-                await self._engine.ping()
+                await race(self._engine.ping(), self._step_back_while_silent())
+
+    async def _step_back_while_silent(self) -> None:
+        """Gives up the role after the database's `failover_ms`. Raises DatabaseError if a replica must take over.
+
+        Like the election, it counts steps instead of reading a clock. So a pause of this process blames nobody.
+        """
+        member = self._member
+        limit = member.election.timeout_reports
+        for count in itertools.count(1):
+            await self._process.clock.sleep(REPORT_S)
+            role = member.report.role
+            if role == election.REPLICA and count >= limit - 2:  # first, in case the primary hangs too
+                member.update(role=election.UNVERIFIED, message="MariaDB does not respond")
+            elif role in (election.PROMOTING, election.PRIMARY) and count >= limit and member.election.ready_replicas:
+                raise DatabaseError(f"MariaDB has not responded for {count * REPORT_S:g} s, so a replica takes over")
 
     @contextlib.asynccontextmanager
     async def _limit_response_time(self) -> AsyncIterator[None]:
@@ -234,7 +266,7 @@ class Server:
             async with self._limit_response_time():
                 needs_bootstrap = member.report.needs_bootstrap and not await self._engine.is_bootstrapped()
                 applied = await self._engine.read_applied_gtid()
-                verification = await self._engine.read_verification(member.name, cached=True)
+                verification = await self._engine.read_verification(member.name, member.feed.ddl, cached=True)
                 if verification.verdict == election.DIFFERENT:
                     verification.check((await self._engine.read_applied_gtid()).sequence)
         finally:
@@ -253,20 +285,31 @@ class Server:
         member.update(gtid=str(applied), lag_ms=member.feed.compute_lag_ms(applied, clocks.now_ms(self._process.clock)))
         member.update(needs_bootstrap=needs_bootstrap)
         if member.feed.is_verified and member.report.role == election.UNVERIFIED:
-            member.update(role=election.REPLICA)
+            member.update(role=election.REPLICA, message="")
 
     # -- as the primary -------------------------------------------------------------------------------------------
 
     async def _lead(self, recorder: Recorder) -> None:
         engine = self._engine
         try:
-            await race(engine.wait_for_gtid(recorder.gtid), self._give_way(recorder))
+            await self._catch_up(recorder.gtid)
         finally:
             self._member.feed.check()
         is_verified = await self._check_data(recorder.gtid)
+        await engine.wait_for_gtid(recorder.gtid)
         self._has_no_commits, self._may_be_last_primary = False, True
         async with engine.open_binlog_stream(recorder.gtid) as stream:
-            await race(recorder.run(stream, engine.data), self._accept_writes(recorder, is_verified=is_verified))
+            recording = recorder.run(stream, engine.data, self._member.feed.ddl.add)
+            await race(recording, self._accept_writes(recorder, is_verified=is_verified))
+
+    async def _catch_up(self, last: Gtid) -> None:
+        """Applies the log up to `last`. Withdraws the claim if that takes long, and another server has done it."""
+        clock = self._process.clock
+        deadline_s = clock.monotonic() + APPLY_TIMEOUT_S
+        while not await self._engine.catch_up(last):
+            servers = self._member.election.list_current_replicas(str(last))
+            if servers and clock.monotonic() >= deadline_s:
+                raise _ClaimWithdrawnError(f"server {servers[0]} has applied the log first, so it takes over")
 
     async def _check_data(self, last: Gtid) -> bool:
         """Returns whether the data at the end of the log is verified. Raises DatabaseError if it must not be promoted.
@@ -275,16 +318,16 @@ class Server:
         """
         member = self._member
         async with self._limit_response_time():
-            verification = await self._engine.read_verification(member.name)
+            verification = await self._engine.read_verification(member.name, member.feed.ddl)
         verification.check(last.sequence)
         if verification.verdict == election.VERIFIED:
             return True
+        reason = "its last DDL is not compared with the former primary, so it waits for that one's files"
         if self._has_crashed_files:
             self._failures, self._needs_crashed_files = FAILURES_MAX, True
-        if self._has_crashed_files or not member.is_last_resort:
-            raise DatabaseError(
-                "its last DDL is not compared with the former primary, so it waits for that one's files"
-            )
+            raise DatabaseError(reason)
+        if not member.is_last_resort:
+            raise _ClaimWithdrawnError(reason)
         member.logger.error(
             "promoting a server whose last DDL is not compared with the former primary; values that this DDL computed "
             "may have changed",
@@ -293,15 +336,10 @@ class Server:
         )
         return False
 
-    async def _give_way(self, recorder: Recorder) -> None:
-        await self._process.clock.sleep(APPLY_TIMEOUT_S)
-        server = await self._member.wait_for_replica(lambda: recorder.gtid)
-        raise DatabaseError(f"server {server} has applied the log first, so it takes over")
-
     async def _accept_writes(self, recorder: Recorder, *, is_verified: bool) -> None:
         member, engine = self._member, self._engine
         await engine.bootstrap(topics.get_schema_name(member.database))
-        await engine.prepare_comparisons(member.name, recorder.gtid, is_verified=is_verified)
+        await engine.prepare_comparisons(member.name, recorder.gtid, member.feed.ddl, is_verified=is_verified)
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
         # which has used the same sequence number sees that it has diverged.
         await engine.commit_promotion(member.name)
@@ -313,23 +351,39 @@ class Server:
 
     async def _serve_until_handover(self, recorder: Recorder) -> None:
         member, engine = self._member, self._engine
+        pause_s = 0.0
         while True:
-            await race(self._wait_for_handover_request(), engine.compare(ComparisonTriggers(member, recorder)))
-            try:
-                async with asyncio.timeout(DRAIN_TIMEOUT_S):
-                    await engine.drain_writes()
-            except TimeoutError:
-                return
-            if self._process.stopping.is_set() or await self._wait_for_target(recorder):
-                self._has_no_commits = True
-                return
+            await race(
+                self._wait_for_switchover(pause_s),
+                self._wait_for_stop(),
+                self._snapshots.serve_requests(),
+                engine.compare(ComparisonTriggers(member, recorder)),
+            )
+            member.update(message="waits for a running statement before it hands over")
+            is_drained = await engine.drain_writes(DRAIN_TIMEOUT_S)
+            if is_drained:
+                member.update(message="")
+            if self._process.stopping.is_set() or (is_drained and await self._wait_for_target(recorder)):
+                break
             # The lag shows the age of a transaction, not how long the replica will need for it.
-            member.logger.info("the replica is still busy; writes continue", action="mysql.server.switchover_postponed")
+            reason = "the replica is still busy" if is_drained else "a statement still runs"
+            member.logger.info("writes continue", action="mysql.server.switchover_postponed", reason=reason)
             await engine.allow_writes()
-            await self._process.clock.sleep(CATCH_UP_TIMEOUT_S)
+            pause_s = CATCH_UP_TIMEOUT_S if is_drained else DRAIN_RETRY_S
+        self._has_no_commits = is_drained
+        if not is_drained:
+            member.logger.warning("the stop ends statements that still run", action="mysql.server.statements_ended")
 
-    async def _wait_for_handover_request(self) -> None:
-        await race(self._member.wait_for_switchover(), self._wait_for_stop(), self._snapshots.serve_requests())
+    async def _wait_for_switchover(self, pause_s: float) -> None:
+        """Returns when a user has asked for a switch-over, and the target can start: it needs the volume's quorum."""
+        member = self._member
+        await self._process.clock.sleep(pause_s)
+        member.update(message="")
+        while True:
+            await member.wait_for_switchover()
+            await self._engine.commit_probe()
+            if member.election.preferred:
+                return
 
     async def _wait_for_target(self, recorder: Recorder) -> bool:
         """Returns whether the target of the switch-over has applied all commits in time, and is verified."""

@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import json
 import shutil
+import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -17,17 +18,20 @@ from tests.support.waiting import eventually
 from sixfold import clock as clocks
 from sixfold_functions import debian
 from sixfold_functions.mysql.comparison import primary as comparison
+from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.election import DIFFERENT, PENDING, VERIFIED
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import ApplyError, DivergedError, PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.replication import protocol
-from sixfold_functions.mysql.replication.binlog import START
+from sixfold_functions.mysql.replication import binlog, protocol
+from sixfold_functions.mysql.replication.binlog import START, Gtid
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 KEYS = Keys(bytes(32))
+DUMP_NON_BLOCK = 1
 OPTIONS = ["--innodb-buffer-pool-size=32M", "--innodb-log-file-size=8M"]
 
+COMPARE = "-- the statements before this one are compared"
 DIFFERING = {
     "random default": ["ALTER TABLE t ADD c DOUBLE DEFAULT (RAND() + @@global.server_id), FORCE"],
     "instant column": ["SET @x = 5", "ALTER TABLE t ADD c INT DEFAULT (@x)", "ALTER TABLE t ALTER c DROP DEFAULT"],
@@ -42,7 +46,28 @@ DIFFERING = {
         "ALTER TABLE t ADD c INT DEFAULT (@x)",
     ],
     "character set": ["SET old_mode = ''", "CREATE TABLE u (c TEXT CHARSET utf8)"],
-    "compression": ["SET innodb_compression_default = 1", "CREATE TABLE u (c INT)"],
+    "copied character set": ["SET old_mode = ''", "CREATE TABLE u (c TEXT) CHARSET 'utf8'", "CREATE TABLE w LIKE u", "DROP TABLE u"],
+    "schema's character set": ["SET old_mode = ''", "ALTER DATABASE shop CHARSET utf8"],
+    "quoted variable": ["SET @x = 5", "ALTER TABLE t ADD c INT DEFAULT @'x'"],
+    "quoted function": ["ALTER TABLE t ADD c UUID DEFAULT `uuid`()"],
+    "default in another clause": ["ALTER TABLE t ADD c UUID, ALTER c SET DEFAULT UUID()"],
+    "swapped": ["CREATE TABLE u LIKE t", "ALTER TABLE t ADD c UUID DEFAULT UUID()", "RENAME TABLE t TO w, u TO t, w TO u"],
+    "renamed by ALTER": ["ALTER TABLE t ADD c UUID DEFAULT UUID()", "ALTER TABLE t RENAME AS u", "CREATE TABLE t (n INT)"],
+    "exchanged": [
+        "ALTER TABLE t ADD c UUID DEFAULT UUID()",
+        "CREATE TABLE u (id INT PRIMARY KEY, n INT, c UUID DEFAULT UUID()) PARTITION BY HASH (id) PARTITIONS 1",
+        "ALTER TABLE u EXCHANGE PARTITION p0 WITH TABLE t",
+    ],
+    "latin1 name": ["SET NAMES latin1", "RENAME TABLE t TO `ü`", "ALTER TABLE `ü` ADD c UUID DEFAULT UUID()"],
+    "latin1 default": ["SET NAMES latin1", "CREATE TABLE u (c TEXT DEFAULT 'ü') SELECT 1 AS n"],
+    "dialect": ["SET sql_mode = NO_FIELD_OPTIONS", "CREATE TABLE u (id SERIAL) SELECT 1 AS n"],
+    "brackets": ["RENAME TABLE t TO `a b`", "SET sql_mode = MSSQL", "ALTER TABLE [a b] ADD c UUID DEFAULT UUID()"],
+    "rebuilt stored column": [
+        "ALTER TABLE t ADD c DOUBLE AS (CONCAT(n / 7)) STORED",
+        COMPARE,
+        "SET div_precision_increment = 9",
+        "ALTER TABLE t FORCE, ALGORITHM=COPY",
+    ],
     "stopwords": ["SET innodb_ft_enable_stopword = 0", "CREATE TABLE u (c TEXT, FULLTEXT (c))"],
     "stopwords of partitions": [
         "SET innodb_ft_enable_stopword = 0",
@@ -53,6 +78,37 @@ DIFFERING = {
         "PERIOD FOR SYSTEM_TIME (s, e)) WITH SYSTEM VERSIONING")
     ],
 }  # fmt: skip
+DIFFERING_UNSEEN = {
+    "compression": ["SET innodb_compression_default = 1", "CREATE TABLE u (c INT)"],
+    "temporary table": ["CREATE TABLE u (n INT)", "CREATE TEMPORARY TABLE u (n INT)", "RENAME TABLE u TO w, t TO x"],
+}
+"""The log does not show these risks. Only the comparison of all definitions finds the difference."""
+COMPUTES_NOTHING = [
+    "CREATE TABLE u (id INT PRIMARY KEY, n INT REFERENCES t (id))",
+    "ALTER TABLE u ADD c UUID DEFAULT UUID(), MODIFY n INT NOT NULL",
+    "CREATE TABLE copy SELECT id, RAND() AS r FROM t",
+    "CREATE TABLE staging LIKE t",
+    "TRUNCATE staging",
+    "INSERT INTO staging SELECT * FROM t",
+    "RENAME TABLE copy TO old, staging TO copy, old TO staging",
+    "DROP TABLE staging",
+    "CREATE UNIQUE INDEX i ON t (n)",
+    "DROP INDEX i ON t",
+    ("ALTER TABLE t ADD a INT NOT NULL DEFAULT -1, ADD COLUMN b VARCHAR(9) DEFAULT 'x' COMMENT 'AS' AFTER id, "
+    "ADD d DECIMAL(5, 2) DEFAULT 1.5, ADD e TIMESTAMP(3) DEFAULT CURRENT_TIMESTAMP(3), ADD f BIT DEFAULT b'1', ADD KEY (a)"),
+    "ALTER TABLE t DROP d, RENAME COLUMN a TO z, ALTER b DROP DEFAULT, ADD CONSTRAINT k CHECK (id > 0)",
+    "ALTER TABLE t FORCE, ALGORITHM=COPY",
+    "/*!40000 ALTER TABLE `t` DISABLE KEYS */",
+    "OPTIMIZE TABLE t, copy",
+    "ANALYZE TABLE t",
+    "CREATE OR REPLACE VIEW v AS SELECT RAND() FROM t",
+    "CREATE TRIGGER g BEFORE INSERT ON t FOR EACH ROW SET NEW.n = RAND()",
+    "CREATE FUNCTION f() RETURNS INT RETURN 1",
+    "CREATE EVENT e ON SCHEDULE EVERY 1 DAY DO DO 1",
+    "CREATE SEQUENCE s",
+    "CREATE USER ann",
+    "GRANT SELECT ON shop.* TO ann",
+]  # fmt: skip
 HARMLESS = [
     ("CREATE TABLE `a-ä` (k VARCHAR(9) COLLATE utf8mb4_bin, d DATETIME(6), u UUID, e ENUM('z', 'a'), f FLOAT, g POINT, "
     "b BIT(9), i INET6, j JSON, s TIMESTAMP DEFAULT '2020-01-01', v DOUBLE AS (RAND()), x TEXT CHARSET utf16 INVISIBLE, "
@@ -78,7 +134,7 @@ HARMLESS = [
 
 @dataclasses.dataclass
 class Triggers:
-    """Takes the place of the recorder, which notices DDL, and of the server's reports."""
+    """Takes the place of the server's reports."""
 
     sequence: int = 0
     requested_ms: int = 0
@@ -86,9 +142,6 @@ class Triggers:
     compared_sequence: int = 0
     is_pending: bool = True
     is_urgent: bool = False
-
-    def pop_first_ddl(self) -> int:
-        return 0
 
     def report(self, **fields: int) -> None:
         self.is_pending &= "compared_sequence" not in fields
@@ -100,6 +153,33 @@ class Triggers:
 class Pair:
     primary: Engine
     replica: Engine
+    primary_ddl: DdlHistory = dataclasses.field(default_factory=DdlHistory)
+    replica_ddl: DdlHistory = dataclasses.field(default_factory=DdlHistory)
+    _read_until: Gtid = START
+
+    async def read_binlog(self) -> None:
+        """Takes the place of the recorder and the binlog server, which give each event to a history."""
+        with contextlib.closing(await self.primary.connect()) as stream:
+            await stream.execute(
+                "SET @master_binlog_checksum='CRC32', @mariadb_slave_capability=4, "
+                f"@slave_connect_state='{self._read_until}'"
+            )
+            stream.send(struct.pack("<BIHI", protocol.COM_BINLOG_DUMP, 4, DUMP_NON_BLOCK, 1), first=True)
+            while (packet := await stream.read_packet())[0] != protocol.EOF:
+                event = packet[1:]
+                if event[4] == binlog.GTID:
+                    self._read_until = binlog.parse_gtid_event(event)
+                self.primary_ddl.add(event)
+                self.replica_ddl.add(event)
+
+    async def promote(self) -> None:
+        await self.primary.prepare_comparisons("a", self._read_until, self.primary_ddl, is_verified=True)
+
+    async def read_running_verdict(self) -> str:
+        """The verdict of a replica that has seen the statements."""
+        await self.wait_for_replica()
+        await self.read_binlog()
+        return (await self.replica.read_verification(ddl=self.replica_ddl)).verdict
 
     async def run(self, *statements: str) -> None:
         with contextlib.closing(await self.connect()) as session:
@@ -112,6 +192,7 @@ class Pair:
 
     @contextlib.asynccontextmanager
     async def comparing(self, triggers: Triggers) -> AsyncIterator[None]:
+        await self.read_binlog()
         async with asyncio.TaskGroup() as group:
             task = group.create_task(self.primary.compare(triggers))
             yield
@@ -123,8 +204,7 @@ class Pair:
                 lambda: not triggers.is_pending and triggers.compared_ms >= requested_ms, "the comparison has ended", 60
             )
 
-    async def read_verdict(self) -> str:
-        """The replica's verdict, when it has applied everything."""
+    async def wait_for_replica(self) -> None:
         last = await self.primary.read_gtid()
 
         async def has_applied() -> bool:
@@ -132,6 +212,10 @@ class Pair:
             return (await self.replica.read_applied_gtid()).sequence >= last.sequence
 
         await eventually(has_applied, "the replica has applied everything", 60)
+
+    async def read_verdict(self) -> str:
+        """The verdict in the replica's files, when it has applied everything."""
+        await self.wait_for_replica()
         verification = await self.replica.read_verification()
         assert await self.replica.read_verification(cached=True) == verification
         return verification.verdict
@@ -170,11 +254,11 @@ async def pair(
             replica.start(options=[*OPTIONS, "--default-time-zone=+03:00"]),
         )
         await primary.bootstrap("shop")
-        await primary.prepare_comparisons("a", START, is_verified=True)
+        servers = Pair(primary, replica)
+        await servers.promote()
         await primary.commit_promotion("a")
         await primary.admin.execute("GRANT REPLICATION SLAVE ON *.* TO copier IDENTIFIED BY 'secret'")
         await replica.replicate(("127.0.0.1", primary.port), "copier", "secret")
-        servers = Pair(primary, replica)
         await servers.reset()
         yield servers
     finally:
@@ -203,12 +287,54 @@ async def test_replica_is_pending_after_ddl_and_then_verified_or_different(pair:
 async def test_each_kind_of_difference_is_found(pair: Pair) -> None:
     verdicts = {}
     for name, statements in DIFFERING.items():
-        await pair.run(*statements)
-        before = await pair.read_verdict()
+        for is_comparison, group in itertools.groupby(statements, lambda statement: statement == COMPARE):
+            await (pair.compare() if is_comparison else pair.run(*group))
+        before = await pair.read_verdict(), await pair.read_running_verdict()
         await pair.compare()
         verdicts[name] = before, await pair.read_verdict()
         await pair.reset()
-    assert verdicts == dict.fromkeys(DIFFERING, (PENDING, DIFFERENT))
+    assert verdicts == dict.fromkeys(DIFFERING, ((PENDING, PENDING), DIFFERENT))
+
+    for name, statements in DIFFERING_UNSEEN.items():
+        await pair.run(*statements)
+        await pair.compare()
+        assert await pair.read_verdict() == DIFFERENT, name
+        await pair.reset()
+
+
+async def test_replica_stays_verified_after_ddl_that_computes_nothing_and_no_row_is_read(pair: Pair) -> None:
+    for statement in COMPUTES_NOTHING:
+        await pair.run(statement)
+        assert await pair.read_running_verdict() == VERIFIED, statement
+    for table in ("t", "copy"):
+        checksum = f"CHECKSUM TABLE shop.{table}"
+        assert await pair.replica.admin.query(checksum) == await pair.primary.admin.query(checksum)
+    await pair.replica.admin.execute("SET STATEMENT sql_log_bin=0 FOR DELETE FROM shop.copy")
+    await pair.compare()
+    assert await pair.read_verdict() == VERIFIED, "a comparison of rows would have found the deletion"
+
+
+@pytest.mark.parametrize(("default", "expected"), [("(id + 1)", VERIFIED), ("UUID()", DIFFERENT)])
+async def test_open_transaction_and_long_statement_do_not_delay_the_verdict(
+    pair: Pair, default: str, expected: str
+) -> None:
+    async def has_verdict() -> bool:
+        return await pair.read_running_verdict() != PENDING
+
+    await pair.run(f"ALTER TABLE t ADD c TEXT DEFAULT {default}", "CREATE TABLE new (n INT)")
+    assert await pair.read_running_verdict() == PENDING
+    with contextlib.closing(await pair.connect()) as writer, contextlib.closing(await pair.connect()) as migration:
+        await writer.execute("DO GET_LOCK('step', 0)", "BEGIN", "UPDATE t SET n = 0", "INSERT INTO new VALUES (1)")
+        step = asyncio.create_task(
+            migration.execute("CREATE TABLE slow SELECT GET_LOCK('step', 600) AS n FROM seq_1_to_2")
+        )
+        waiting = "SELECT 1 FROM information_schema.processlist WHERE state = 'User lock'"
+        await eventually(lambda: pair.primary.admin.query(waiting), "the long statement runs", 60)
+        async with pair.comparing(Triggers()):
+            await eventually(has_verdict, "the replica has a verdict", 60)
+        assert await pair.read_running_verdict() == expected
+        await writer.execute("ROLLBACK", "DO RELEASE_LOCK('step')")
+        await step
 
 
 @pytest.mark.long
@@ -345,7 +471,9 @@ async def test_after_a_restart_a_gap_does_not_reach_back_to_earlier_ddl(
             60,
         )
     await pair.run("ALTER TABLE t ADD c UUID DEFAULT UUID()")
-    await pair.primary.prepare_comparisons("a", START, is_verified=True)
+    await pair.read_binlog()
+    pair.primary_ddl = DdlHistory()
+    await pair.promote()
     await pair.compare()
     assert await pair.read_verdict() == DIFFERENT
     assert (await pair.replica.read_verification()).good == 1000

@@ -180,15 +180,17 @@ async def test_the_binlog_server_needs_tls_and_the_password(shop: Database) -> N
     await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("victim", ["MariaDB", "its process", "its process and a zone and a copy", "switch-over"])
+@pytest.mark.parametrize(
+    "victim", ["MariaDB", "hung MariaDB", "its process", "its process and a zone and a copy", "switch-over"]
+)
 @pytest.mark.integrity
 def test_no_acknowledged_commit_is_lost_in_a_failover(shop: Database, victim: str) -> None:
     former = shop.primary()
     with writing(shop):
         if victim == "switch-over":
             assert shop.sixfold.json("mysql", "promote")["primary"] != former["server"]
-        elif victim == "MariaDB":
-            os.kill(former["pid"], signal.SIGKILL)
+        elif "MariaDB" in victim:
+            os.kill(former["pid"], signal.SIGSTOP if "hung" in victim else signal.SIGKILL)
         else:
             for prefix in (f"mysql.server.shop.{former['server']}", *THREE_NODES[: 2 * ("zone" in victim)]):
                 shop.signal(prefix)
@@ -242,6 +244,8 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
     table = new_table(shop)
     with without_quorum(shop, f"INSERT INTO {table} (id) VALUES (1)") as commit:
         assert "commits wait" in shop.sixfold.run_ok("mysql", "status")
+        rejection = shop.sixfold.run_failing("mysql", "promote", "--timeout", "5", code=1)
+        assert "without a quorum" in " ".join(rejection.split())
         assert (shop.run(f"SELECT id FROM {table}"), commit.done()) == ([], False)
     commit.result()
     assert shop.run(f"SELECT id FROM {table}") == [(1,)]

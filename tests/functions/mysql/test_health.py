@@ -123,6 +123,23 @@ def test_the_primary_keeps_serving_until_the_target_of_a_switch_over_has_caught_
 
 
 @pytest.mark.long
+def test_a_switch_over_waits_for_a_long_statement(shop: Database) -> None:
+    shop.run("CREATE TABLE steps (n INT PRIMARY KEY)")
+    former = shop.primary()["server"]
+    with concurrent.futures.ThreadPoolExecutor() as pool, shop.connect() as holder:
+        query(holder, "DO GET_LOCK('step', 0)")
+        step = pool.submit(shop.run, "INSERT INTO steps SELECT GET_LOCK('step', 600)")
+        eventually_sync(lambda: "User lock" in str(query(holder, "SHOW PROCESSLIST")), "the statement runs")
+        rejection = shop.sixfold.run_failing("mysql", "promote", "shop", "--timeout", "6", code=1)
+        assert "waits for a running statement" in " ".join(rejection.split())
+        shop.run("INSERT INTO steps VALUES (2)")
+        query(holder, "DO RELEASE_LOCK('step')")
+        step.result()
+    assert shop.sixfold.json("mysql", "promote", "shop")["primary"] != former
+    assert shop.run("SELECT * FROM steps") == [(1,), (2,)]
+
+
+@pytest.mark.long
 @pytest.mark.integrity
 def test_a_crashed_primary_that_is_ready_before_the_lagging_replica_takes_over_again(shop: Database) -> None:
     former = shop.primary()

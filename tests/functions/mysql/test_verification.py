@@ -43,6 +43,21 @@ def leave_ddl_uncompared(database: Database, table: str) -> tuple[Rows, Any]:
     return list(cursor.fetchall()), connection
 
 
+def test_a_replica_takes_over_after_ddl_that_computes_nothing(shop: Database) -> None:
+    primary, replica = shop.primary()["server"], shop.replica()["server"]
+    shop.run("CREATE TABLE plain (id INT PRIMARY KEY) SELECT 1 AS id")
+    with shop.connect() as connection:
+        for statement in ("LOCK TABLES plain WRITE", "ALTER TABLE plain ADD n INT DEFAULT 7, FORCE"):
+            connection.cursor().execute(statement)
+        shop.signal(f"mysql.server.shop.{primary}", signal.SIGSTOP)
+    try:
+        eventually_sync(lambda: shop.servers()[replica]["role"] == "primary", "the replica takes over")
+    finally:
+        shop.signal(f"mysql.server.shop.{primary}", signal.SIGCONT)
+    assert not any(server["unverified_ms"] for server in shop.wait_until_synced().values())
+    assert read(shop, "plain") == [(1, 7)]
+
+
 def test_rows_keep_the_keys_that_ddl_gave_them_on_the_primary(shop: Database) -> None:
     shop.run("CREATE TABLE people (name VARCHAR(10))")
     with shop.connect(autocommit=False) as first:

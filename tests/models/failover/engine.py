@@ -274,14 +274,23 @@ class FakeEngine:
             raise EngineError(f"replication stopped with error {self._mariadb.replication_error}")
         return self._mariadb.files.gtid
 
-    async def wait_for_gtid(self, gtid: Gtid) -> None:
+    async def catch_up(self, gtid: Gtid) -> bool:
         mariadb = self._mariadb
         await mariadb.respond()
-        mariadb.close_blocker()
-        await mariadb.wait_until(lambda: mariadb.replication_error or mariadb.files.committed >= gtid.sequence)
+        try:
+            async with asyncio.timeout(1.0):
+                await mariadb.wait_until(lambda: mariadb.replication_error or mariadb.files.committed >= gtid.sequence)
+        except TimeoutError:
+            await self.disconnect([])
+            return False
         if (applied := await self.read_applied_gtid()) != gtid:
             raise PositionError(f"expected the durable transaction {gtid} as the last one, found {applied}")
-        mariadb.stop_replication()
+        return True
+
+    async def wait_for_gtid(self, gtid: Gtid) -> None:
+        while not await self.catch_up(gtid):
+            pass
+        self._mariadb.stop_replication()
 
     @contextlib.asynccontextmanager
     async def open_binlog_stream(self, after: Gtid) -> AsyncIterator[BinlogStream]:
@@ -301,7 +310,7 @@ class FakeEngine:
     async def commit_promotion(self, server: str) -> None:
         await self._mariadb.commit(model.PROMOTION, server)
 
-    async def read_verification(self, server: str = "", *, cached: bool = False) -> Verification:
+    async def read_verification(self, server: str = "", ddl: object = None, *, cached: bool = False) -> Verification:
         await self._mariadb.respond()
         files = self._mariadb.files
         verification = files.read_verification()
@@ -310,7 +319,7 @@ class FakeEngine:
         promotion = model.find_promotion(files.transactions)
         return Verification(VERIFIED) if promotion and promotion.content == server else verification
 
-    async def prepare_comparisons(self, server: str, after: Gtid, *, is_verified: bool) -> None:
+    async def prepare_comparisons(self, server: str, after: Gtid, ddl: object, *, is_verified: bool) -> None:
         mariadb = self._mariadb
         if not is_verified:
             self._machine.cluster.check_no_right_copy(server)
@@ -332,13 +341,22 @@ class FakeEngine:
         await self._mariadb.respond()
         self._mariadb.is_read_only = False
 
-    async def drain_writes(self) -> None:
+    async def commit_probe(self) -> None:
+        await self._mariadb.commit(model.ROWS, "probe")
+
+    async def drain_writes(self, timeout_s: int) -> bool:
         mariadb = self._mariadb
         await mariadb.respond()
         mariadb.is_read_only = True
-        await self._machine.disk_stall.wait_until_off()
-        await asyncio.sleep(0.001)  # commits that have begun reach the binlog
-        await mariadb.wait_until(lambda: mariadb.files.committed == len(mariadb.files.transactions))
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self._machine.disk_stall.wait_until_off()
+                await asyncio.sleep(0.001)  # commits that have begun reach the binlog
+                await mariadb.wait_until(lambda: mariadb.files.committed == len(mariadb.files.transactions))
+        except TimeoutError:
+            await self.allow_writes()
+            return False
+        return True
 
     async def probe_disk(self) -> int:
         if self._machine.disk_full:

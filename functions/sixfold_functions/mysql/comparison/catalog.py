@@ -9,10 +9,14 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from sixfold_functions.mysql.comparison.ddl import Risk
+from sixfold_functions.mysql.errors import SqlError
 from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.mysql.rows.tables import Name
 
 SESSION = "sql_mode='', time_zone='+00:00', lock_wait_timeout=1, sql_select_limit=1000000000"
 """Session variables for all statements of this module. The first two change checksums, and the binlog has them."""
+ER_LOCK_WAIT_TIMEOUT, _ER_TABLE_SKIPPED = 1205, 1684
 _SYSTEM_SCHEMAS = "('information_schema', 'mysql', 'performance_schema', 'sixfold', 'sys')"
 _RANGE_TYPES = frozenset(
     {"tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "char", "varchar", "binary", "varbinary"}
@@ -36,6 +40,12 @@ def _select_from(view: str, schema: str = "table_schema") -> str:
     return f"FROM information_schema.{view} WHERE BINARY {schema} NOT IN {_SYSTEM_SCHEMAS}"
 
 
+def _match_name(name: Name) -> str:
+    """Returns a condition with which a view of `information_schema` opens only this table."""
+    schema, table = map(protocol.quote, name)
+    return f"table_schema = {schema} AND table_name = {table}"
+
+
 def _sum_view(view: str, columns: str, condition: str = "TRUE") -> str:
     names = columns.split()
     return f"(SELECT {build_checksum(names)} {_select_from(view, names[0])} AND {condition})"
@@ -52,18 +62,18 @@ TABLE_IDS = (
     f"(SELECT {_INNODB_NAME} AS path, MIN(table_id) AS id {_INNODB_TABLES} GROUP BY 1) AS ids)"
 )
 """An expression that changes when a table is created, renamed or rebuilt. Each server has its own value."""
+_TABLE_FIELDS = "table_schema table_name table_type engine table_collation create_options table_comment"
+_COLUMN_FIELDS = (
+    "table_schema table_name column_name ordinal_position column_default is_nullable column_type collation_name extra "
+    "column_comment generation_expression"
+)
 DEFINITIONS = " + ".join(
     (
         _sum_view("schemata", "schema_name default_collation_name schema_comment"),
-        _sum_view(
-            "tables",
-            "table_schema table_name table_type engine table_collation create_options table_comment",
-            "table_type != 'VIEW'",
-        ),
+        _sum_view("tables", _TABLE_FIELDS, "table_type != 'VIEW'"),
         _sum_view(
             "columns",
-            "table_schema table_name column_name ordinal_position column_default is_nullable column_type "
-            "collation_name extra column_comment generation_expression",
+            _COLUMN_FIELDS,
             # The types of a view's columns depend on the session that reads them.
             f"(table_schema, table_name) NOT IN (SELECT table_schema, table_name {_select_from('views')})",
         ),
@@ -113,6 +123,8 @@ class Table(NamedTuple):
     has_history: bool
     has_fulltext_index: bool
     has_vector_index: bool
+    has_stored_column: bool
+    """Whether it stores a generated column."""
     innodb_names: tuple[str, ...]
     """What InnoDB calls the table, or each of its partitions."""
     signature: str
@@ -122,6 +134,20 @@ class Table(NamedTuple):
     def quoted_name(self) -> str:
         """The table's name for SQL statements."""
         return quote_name(self.schema, self.name)
+
+    @property
+    def definition_checksum(self) -> str:
+        """An expression for the checksum of its options and columns, like `DEFINITIONS`."""
+        condition = _match_name((self.schema, self.name))
+        return f"{_sum_view('tables', _TABLE_FIELDS, condition)} + {_sum_view('columns', _COLUMN_FIELDS, condition)}"
+
+    def may_differ(self, risk: Risk, *, has_rows: bool = True) -> bool:
+        """Whether statements with `risk` can have given this table another result on another server."""
+        if risk == Risk.NONE:
+            return False
+        if risk >= Risk.DEFINES or self.has_history or self.has_fulltext_index or self.has_vector_index:
+            return True
+        return has_rows and (risk == Risk.COMPUTES or self.has_stored_column)
 
 
 _Row = dict[str, str]
@@ -133,29 +159,64 @@ def decode_name(position: int) -> str:
 
 
 async def read_tables(connection: protocol.Connection) -> list[Table]:
-    """Returns all tables of applications. `connection` must have the variables of `SESSION`. Raises SqlError."""
+    """Returns all tables of applications, except those that DDL has locked. Raises SqlError."""
+    return await _read_matching(connection, "TRUE", await _read_files(connection), is_strict=False)
 
-    async def read_by_table(columns: str, source: str) -> dict[tuple[str, str], list[_Row]]:
-        groups = collections.defaultdict(list)
-        for row in await connection.query(f"SELECT table_schema, table_name, {columns} {source}"):
-            groups[row["table_schema"], row["table_name"]].append(row)
-        return groups
 
-    tables = await read_by_table(
-        "table_type", f"{_select_from('tables')} AND engine = 'InnoDB' AND table_type != 'SEQUENCE'"
-    )
-    columns = await read_by_table(
-        "column_name, data_type, column_type, collation_name, is_nullable, extra, generation_expression",
-        f"{_select_from('columns')} ORDER BY ordinal_position",
-    )
-    indexes = await read_by_table(
-        "index_name, index_type, column_name, sub_part, collation",
-        f"{_select_from('statistics')} ORDER BY seq_in_index",
-    )
-    files = await read_by_table(
+async def read_named_tables(connection: protocol.Connection, names: Sequence[Name]) -> dict[Name, Table]:
+    """Returns those of the tables `names` that exist. Raises SqlError, also if DDL has locked one of them."""
+    files = await _read_files(connection) if names else {}
+    tables = {}
+    for name in names:
+        for table in await _read_matching(connection, _match_name(name), files, is_strict=True):
+            tables[name] = table
+    return tables
+
+
+async def check_none_skipped(connection: protocol.Connection) -> None:
+    """Raises SqlError if the last statement has left a locked table out of a view of `information_schema`."""
+    warnings = await connection.query("SHOW WARNINGS")
+    if any(int(warning["Code"]) in (ER_LOCK_WAIT_TIMEOUT, _ER_TABLE_SKIPPED) for warning in warnings):
+        raise SqlError(ER_LOCK_WAIT_TIMEOUT, "DDL has locked a table")
+
+
+async def _read_by_table(connection: protocol.Connection, columns: str, source: str) -> dict[Name, list[_Row]]:
+    groups = collections.defaultdict(list)
+    for row in await connection.query(
+        f"SET STATEMENT {SESSION} FOR SELECT table_schema, table_name, {columns} {source}"
+    ):
+        groups[row["table_schema"], row["table_name"]].append(row)
+    return groups
+
+
+async def _read_files(connection: protocol.Connection) -> dict[Name, list[_Row]]:
+    return await _read_by_table(
+        connection,
         "name, table_id",
         f"FROM (SELECT {decode_name(1)} AS table_schema, {decode_name(-1)} AS table_name, name, table_id "
         f"{_INNODB_TABLES}) AS files ORDER BY table_id",
+    )
+
+
+async def _read_matching(
+    connection: protocol.Connection, condition: str, files: dict[Name, list[_Row]], *, is_strict: bool
+) -> list[Table]:
+    async def read_view(view: str, columns: str, rest: str) -> dict[Name, list[_Row]]:
+        groups = await _read_by_table(connection, columns, f"{_select_from(view)} AND {condition} {rest}")
+        if is_strict:
+            await check_none_skipped(connection)
+        return groups
+
+    tables = await read_view("tables", "table_type", "AND engine = 'InnoDB' AND table_type != 'SEQUENCE'")
+    if not tables:
+        return []
+    columns = await read_view(
+        "columns",
+        "column_name, data_type, column_type, collation_name, is_nullable, extra, generation_expression",
+        "ORDER BY ordinal_position",
+    )
+    indexes = await read_view(
+        "statistics", "index_name, index_type, column_name, sub_part, collation", "ORDER BY seq_in_index"
     )
     return [_build_table(rows[0], columns[name], indexes[name], files[name]) for name, rows in tables.items()]
 
@@ -179,6 +240,7 @@ def _build_table(table: _Row, columns: Sequence[_Row], indexes: Sequence[_Row], 
         has_history=has_history,
         has_fulltext_index=bool(fulltext),
         has_vector_index=bool(vector),
+        has_stored_column=any("STORED" in column["extra"] for column in columns),
         innodb_names=tuple(file["name"] for file in files),
         signature=hashlib.sha256(repr((table, columns, files, fulltext, vector)).encode()).hexdigest()[:32],
     )

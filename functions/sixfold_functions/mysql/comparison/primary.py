@@ -19,9 +19,11 @@ from sixfold import clock as clocks
 from sixfold.files import private_files
 from sixfold_functions.mysql.comparison import catalog, verdict
 from sixfold_functions.mysql.comparison.catalog import Table
+from sixfold_functions.mysql.comparison.ddl import Change, DdlHistory, Risk
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
-from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.protocol import quote
+from sixfold_functions.mysql.rows.tables import Name
 
 POLL_S = 0.05
 DELAY_S_MAX = 2.0
@@ -29,8 +31,8 @@ DELAY_S_MAX = 2.0
 CHUNK_ROWS = 10_000
 CHUNK_S = 0.1
 """The next chunk has fewer rows if one takes longer than this. Writes to its rows wait that long."""
-TABLE_LOCK_INTERVAL_S_MAX = 30.0
-"""The time between two attempts to lock a whole table doubles up to this limit."""
+TABLE_LOCK_INTERVAL_S_MIN, TABLE_LOCK_INTERVAL_S_MAX = 2.0, 30.0
+"""The time between two attempts to lock a whole table doubles between these limits."""
 URGENT_WAIT_S = 3.0
 """How long a lock may delay a comparison for which a switch-over waits."""
 PERIOD_MS = 7 * 24 * 3600 * 1000
@@ -42,8 +44,7 @@ CHECKPOINT_S = 1.0
 
 After a restart, a gap starts at the last checkpoint.
 """
-_LOCK_ERRORS = (verdict.ER_LOCK_WAIT_TIMEOUT, 1213)
-_ER_TABLE_SKIPPED = "1684"
+_LOCK_ERRORS = (catalog.ER_LOCK_WAIT_TIMEOUT, 1213)
 _ER_NO_SUCH_TABLE = 1146
 _SESSION = (
     (
@@ -71,9 +72,6 @@ class Triggers(Protocol):
     def is_urgent(self) -> bool:
         """Whether a switch-over waits for the comparison."""
 
-    def pop_first_ddl(self) -> int:
-        """Returns the sequence number of the first DDL statement since the last call; 0 if there was none."""
-
     def report(self, **fields: int) -> None:
         """Gets new values of `compared_sequence`, `compared_ms` and `unverified_ms` for the primary's report."""
 
@@ -88,15 +86,21 @@ class Checkpoint(msgspec.Struct, frozen=True):
 class Comparer:
     """Logs the comparisons of one primary. Its methods raise DatabaseError and OSError.
 
-    `connect` opens a connection with all privileges. `path` is the file for the checkpoint.
+    `connect` opens a connection with all privileges. `ddl` must get each statement before a later commit ends. `path`
+    is the file for the checkpoint.
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[protocol.Connection]], path: Path, clock: clocks.Clock) -> None:
+    def __init__(
+        self, connect: Callable[[], Awaitable[protocol.Connection]], ddl: DdlHistory, path: Path, clock: clocks.Clock
+    ) -> None:
         self._connect = connect
+        self._ddl = ddl
         self._path = path
         self._clock = clock
         self._signatures: dict[str, str] = {}
-        """The signature that each table had when it was compared."""
+        """The signature that each table had when it was compared, or was known to be equal."""
+        self._compared: dict[Name, int] = {}
+        """For tables that `ddl` names, the last statement that needs no comparison any more."""
         self._good = 0
         """The last transaction before the first DDL that is not compared yet."""
         self._saved_sequence, self._save_at_s = 0, 0.0
@@ -112,7 +116,8 @@ class Comparer:
 
         If the server is not verified, all tables will be compared.
         """
-        self._good = sequence
+        self._good = self._ddl.start = sequence
+        self._ddl.is_complete = False
         async with self._open_session() as session:
             if was_primary:
                 checkpoint = msgspec.json.decode(self._path.read_bytes(), type=Checkpoint)
@@ -123,7 +128,7 @@ class Comparer:
                     f"UPDATE sixfold.verification SET table_ids = NULL, unverified_ms = {clocks.now_ms(self._clock)}",
                     "COMMIT",
                 )
-            if not await session.query("SHOW TABLES FROM sixfold LIKE 'verification'"):
+            if not await session.query("SHOW TABLES FROM sixfold LIKE 'progress'"):
                 await session.execute(*verdict.CREATE_TABLES)
             if not await session.query("SELECT 1 FROM sixfold.verification"):
                 # The files of all servers come from the same snapshot, or are empty.
@@ -137,6 +142,7 @@ class Comparer:
                 and await session.values("SELECT is_copy FROM sixfold.verification") == ["0"]
             ):
                 self._signatures = {table.quoted_name: table.signature for table in await catalog.read_tables(session)}
+                self._ddl.mark_compared(sequence)
         self._save(self._good)
 
     def _save(self, sequence: int) -> None:
@@ -180,7 +186,7 @@ class Comparer:
                     f"unverified_ms = IF(unverified_ms < {triggers.requested_ms}, 0, unverified_ms)"
                 )
                 scan, compared_ms = None, await _report_times(session, triggers)
-            first_ddl = triggers.pop_first_ddl()
+            first_ddl = min((ddl.sequence for ddl in self._ddl.statements), default=0)
             is_pending, self._good = bool(first_ddl) or is_due, first_ddl - 1 if first_ddl else triggers.sequence
             triggers.report(compared_sequence=self._good)
             if self._good > self._saved_sequence and (first_ddl or self._clock.monotonic() >= self._save_at_s):
@@ -198,7 +204,7 @@ class Comparer:
                     table=table.quoted_name,
                 )
             elif table.values:
-                async for pause_s in self._compare_rows(session, table, triggers.sequence, lambda: False):
+                async for pause_s in self._compare_rows(session, table, triggers.sequence, None):
                     yield pause_s
 
     async def _read_tables(self, session: protocol.Connection) -> list[Table]:
@@ -217,23 +223,73 @@ class Comparer:
         await self._clock.sleep(POLL_S if error.code in _LOCK_ERRORS else DELAY_S_MAX)
 
     async def _compare_changes(self, session: protocol.Connection, triggers: Triggers) -> None:
-        """Compares the tables that DDL has changed, and then all definitions. That makes the replicas verified."""
+        """Compares the tables that DDL names, which makes running replicas verified, and then all definitions."""
         for attempt in itertools.count():
-            deadline_s = self._clock.monotonic() + DELAY_S_MAX
-            await self._clock.sleep(POLL_S)
-            while triggers.pop_first_ddl() and self._clock.monotonic() < deadline_s:
-                await self._clock.sleep(POLL_S)
-            for table in self._select_changed(await self._read_tables(session)):
-                await self._compare_table(session, table, triggers)
+            await self._wait_for_pause_in_ddl()
             try:
-                if await self._finish(session, triggers, blocking_s=DELAY_S_MAX if attempt else 0.0):
+                await self._compare_named(session, triggers)
+                others = await self._finish(session, triggers, blocking_s=DELAY_S_MAX if attempt else 0.0)
+                if others is None:
                     return
+                for table in others:
+                    await self._compare_table(session, table, self._good, triggers)
             except SqlError as error:
                 await self._pause_after(error, session)
 
-    async def _compare_table(
-        self, session: protocol.Connection, table: Table, triggers: Triggers, deadline_s: float = math.inf
+    async def _wait_for_pause_in_ddl(self) -> None:
+        deadline_s = self._clock.monotonic() + DELAY_S_MAX
+        count = None
+        while count != len(self._ddl.statements) and self._clock.monotonic() < deadline_s:
+            count = len(self._ddl.statements)
+            await self._clock.sleep(POLL_S)
+
+    def _list_uncompared(self) -> list[Change]:
+        return [change for change in self._ddl.list_changes() if self._compared.get(change.name) != change.last]
+
+    async def _compare_named(
+        self, session: protocol.Connection, triggers: Triggers, deadline_s: float = math.inf
     ) -> None:
+        """Compares the tables that DDL names, if they can differ. Then logs how far that has come."""
+        changes = self._list_uncompared()
+        if not changes and not (self._ddl.statements and self._ddl.names_all_changes):
+            return
+        tables = await catalog.read_named_tables(session, [change.name for change in changes])
+        await session.execute("COMMIT")
+        equal_tables = {}
+        for change in changes:
+            table = tables.get(change.name)
+            if table is None or not table.may_differ(change.risk):
+                equal_tables[change.name] = table
+            elif not await self._compare_change(session, table, change, triggers, deadline_s):
+                continue
+            self._compared[change.name] = change.last
+        sequence = await _commit_barrier(session)
+        if not self._ddl.names_all_changes:
+            return
+        uncompared = self._list_uncompared()
+        for change in uncompared:
+            equal_tables.pop(change.name, None)
+        self._signatures |= {table.quoted_name: table.signature for table in equal_tables.values() if table}
+        await self._log_progress(session, min([sequence, *(change.first - 1 for change in uncompared)]))
+
+    async def _compare_change(
+        self, session: protocol.Connection, table: Table, change: Change, triggers: Triggers, deadline_s: float
+    ) -> bool:
+        if self._clock.monotonic() >= deadline_s:
+            return False
+        if change.risk == Risk.DEFINES and table.values:
+            await _compare_definition(session, table, change.first - 1)
+        return await self._compare_table(session, table, change.first - 1, triggers, deadline_s)
+
+    async def _log_progress(self, session: protocol.Connection, sequence: int) -> None:
+        await session.execute(verdict.build_progress_update("ddl", str(sequence)), "COMMIT")
+        self._ddl.mark_compared(sequence)
+        self._compared = {name: last for name, last in self._compared.items() if last > sequence}
+
+    async def _compare_table(
+        self, session: protocol.Connection, table: Table, good: int, triggers: Triggers, deadline_s: float = math.inf
+    ) -> bool:
+        """Compares the rows of `table`. Returns False if the time has run out, or DDL has changed the table."""
         self._signatures[table.quoted_name] = table.signature
         try:
             if (
@@ -241,46 +297,52 @@ class Comparer:
                 or await _has_own_stopwords(session, table)
                 or await _has_own_vector_options(session, table)
             ):
-                await _mark_copies_different(session, table, self._good)
+                await _mark_copies_different(session, table, good)
             else:
-                async for pause_s in self._compare_rows(session, table, self._good, lambda: triggers.is_urgent):
+                async for pause_s in self._compare_rows(session, table, good, triggers):
                     if self._clock.monotonic() + pause_s > deadline_s:
                         self._signatures.pop(table.quoted_name, None)
-                        return
+                        return False
                     await self._clock.sleep(pause_s)
         except BaseException:
             self._signatures.pop(table.quoted_name, None)
             raise
+        return table.quoted_name in self._signatures
 
     def _select_changed(self, tables: Sequence[Table]) -> list[Table]:
         return [table for table in tables if self._signatures.get(table.quoted_name) != table.signature]
 
-    async def _finish(self, session: protocol.Connection, triggers: Triggers, *, blocking_s: float) -> bool:
-        """Compares the definitions while DDL waits. Returns False if there are changed tables to compare first.
+    async def _finish(
+        self, session: protocol.Connection, triggers: Triggers, *, blocking_s: float
+    ) -> list[Table] | None:
+        """Compares the definitions while DDL waits, and returns None. Or it returns tables to compare first.
 
-        For up to `blocking_s`, it compares those too. Otherwise frequent DDL, such as TRUNCATE, could always come first.
+        Those are the changed tables that no statement explains. For up to `blocking_s`, it compares tables itself.
+        Otherwise frequent DDL could always come first.
         """
         async with self._open_session() as lock:  # the lock ends with its connection
             await lock.execute("BACKUP STAGE START", "BACKUP STAGE BLOCK_DDL")
+            sequence = await _commit_barrier(session)
+            deadline_s = self._clock.monotonic() + blocking_s
+            await self._compare_named(session, triggers, deadline_s)
+            if self._list_uncompared():
+                return []
             tables = await catalog.read_tables(session)
             await session.execute("COMMIT")
-            deadline_s = self._clock.monotonic() + blocking_s
             for table in self._select_changed(tables):
                 if self._clock.monotonic() < deadline_s:
-                    await self._compare_table(session, table, triggers, deadline_s)
-            if self._select_changed(tables):
-                return False
+                    await self._compare_table(session, table, self._good, triggers, deadline_s)
+            if others := self._select_changed(tables):
+                return others
             await self._compare_definitions(session)
-            triggers.pop_first_ddl()
-            sequence = triggers.sequence
+            await self._log_progress(session, sequence)
         self._signatures = {table.quoted_name: table.signature for table in tables}
         self._save(sequence)
-        return True
+        return None
 
     async def _compare_definitions(self, session: protocol.Connection) -> None:
         await session.execute(f"UPDATE sixfold.verification SET {verdict.OWN_VALUES}, is_copy = 0, number = number + 1")
-        if any(warning["Code"] == _ER_TABLE_SKIPPED for warning in await session.query("SHOW WARNINGS")):
-            raise SqlError(verdict.ER_LOCK_WAIT_TIMEOUT, "DDL has locked a table")
+        await catalog.check_none_skipped(session)
         definitions, version = await session.values("SELECT definitions, version FROM sixfold.verification")
         difference = f"IF(version = {quote(version)}, definitions - {definitions}, 0)"
         await session.execute(
@@ -290,30 +352,32 @@ class Comparer:
         )
 
     async def _compare_rows(
-        self, session: protocol.Connection, table: Table, good: int, is_urgent: Callable[[], bool]
+        self, session: protocol.Connection, table: Table, good: int, triggers: Triggers | None
     ) -> AsyncIterator[float]:
         """Compares a table in chunks by key. Between two attempts, yields how many seconds to pause.
 
-        If that fails, and DDL is not the reason, all copies count as different.
+        If that fails, and DDL is not the reason, all copies count as different. For `triggers`, see `_ChunkComparer`.
         """
         history = " FOR SYSTEM_TIME ALL" if table.has_history else ""
         source = f"FROM {table.quoted_name}{history}{' FORCE INDEX (PRIMARY)' if table.key else ''}"
         lower, upper = ([f"@{name}{index}" for index in range(len(table.key))] for name in ("lower", "upper"))
         after, rows = "TRUE", CHUNK_ROWS
+        chunks = _ChunkComparer(session, table, good, triggers, self._clock)
         try:
             while True:
                 is_last = not table.key or not await _find_bound(session, table, f"{source} WHERE {after}", upper, rows)
                 until = "TRUE" if is_last else _build_range(table.key, "<", "<=", upper)
-                chunk = f"{source} WHERE {after} AND {until}"
                 started_at_s = self._clock.monotonic()
-                async for pause_s in self._compare_chunk(session, table, good, chunk, is_urgent):
-                    yield pause_s
-                    started_at_s = self._clock.monotonic()
+                is_compared = await chunks.compare(f"{source} WHERE {after} AND {until}")
+                duration_s = self._clock.monotonic() - started_at_s
+                if not is_compared:
+                    rows = max(rows // 4, 1) if chunks.has_long_transaction else rows
+                    yield max(CHUNK_S, 4 * chunks.attempt_s)
+                    continue
                 if is_last:
                     break
                 await session.execute("SET " + ", ".join(map("{} = {}".format, lower, upper)))
                 after = _build_range(table.key, ">", ">", lower)
-                duration_s = self._clock.monotonic() - started_at_s
                 rows = max(rows // 2, CHUNK_ROWS // 8) if duration_s > CHUNK_S else min(2 * rows, 8 * CHUNK_ROWS)
                 yield min(duration_s, CHUNK_S)  # writers that have waited go first
         except SqlError as error:
@@ -327,33 +391,75 @@ class Comparer:
                 self._signatures.pop(table.quoted_name, None)
         yield 0.0
 
-    async def _compare_chunk(
-        self, session: protocol.Connection, table: Table, good: int, source: str, is_urgent: Callable[[], bool]
-    ) -> AsyncIterator[float]:
-        """Logs the checksum of the rows in `source`. While they are locked, yields how many seconds to pause.
 
-        It never waits for a row, so it causes no deadlock. Now and then it waits up to a second for the whole table,
-        because writers may always have some row locked.
-        """
-        clock = self._clock
-        first_s = clock.monotonic()
-        table_lock_at_s, interval_s = first_s + 2 * CHUNK_S, 2.0
-        while True:
-            started_at_s = clock.monotonic()
-            if await _log_checksum(session, table, good, source):
-                return
-            pause_s = max(CHUNK_S, 4 * (clock.monotonic() - started_at_s))
-            if is_urgent() and started_at_s - first_s >= URGENT_WAIT_S:
-                if not await _end_idle_transactions(session, table) and await session.query("XA RECOVER"):
-                    await _mark_copies_different(session, table, good)  # a prepared transaction must survive
-                    return
-                first_s = table_lock_at_s = clock.monotonic()
-            if clock.monotonic() >= table_lock_at_s:
-                if await _log_checksum(session, table, good, source, lock_table=True):
-                    return
-                table_lock_at_s = clock.monotonic() + interval_s
-                interval_s = min(2 * interval_s, TABLE_LOCK_INTERVAL_S_MAX)
-            yield pause_s
+class _ChunkComparer:
+    """Logs the checksums of the chunks of one table, also while writers have locked rows.
+
+    It never waits for a row, so it causes no deadlock. Now and then it waits up to a second for the whole table,
+    because writers may always have some row locked. With `triggers`, a failover or a switch-over may wait for the
+    comparison. Then it also reads past the locks of long transactions.
+    """
+
+    def __init__(
+        self, session: protocol.Connection, table: Table, good: int, triggers: Triggers | None, clock: clocks.Clock
+    ) -> None:
+        self._session = session
+        self._table = table
+        self._good = good
+        self._triggers = triggers
+        self._clock = clock
+        self.has_long_transaction = False
+        """Whether it reads past locks, because the table could not be locked. Smaller chunks then fail less often."""
+        self.attempt_s = 0.0
+        """How long the last attempt has locked rows."""
+        self._blocked_since_s: float | None = None
+        self._table_lock_at_s, self._table_lock_interval_s = 0.0, TABLE_LOCK_INTERVAL_S_MIN
+
+    async def compare(self, source: str) -> bool:
+        """Tries to log the checksum of the rows in `source`. Returns whether that worked."""
+        started_at_s = self._clock.monotonic()
+        is_compared = await _log_checksum(self._session, self._table, self._good, source)
+        self.attempt_s = self._clock.monotonic() - started_at_s
+        if not is_compared and self._blocked_since_s is None:
+            self._blocked_since_s = started_at_s
+            self._table_lock_at_s = max(self._table_lock_at_s, started_at_s + 2 * CHUNK_S)
+        if is_compared or await self._compare_locked(source):
+            self._blocked_since_s = None
+            return True
+        return False
+
+    async def _compare_locked(self, source: str) -> bool:
+        session, table, clock = self._session, self._table, self._clock
+        assert self._blocked_since_s is not None
+        if self._triggers and self._triggers.is_urgent and clock.monotonic() - self._blocked_since_s >= URGENT_WAIT_S:
+            if not await _end_idle_transactions(session, table) and await session.query("XA RECOVER"):
+                await _mark_copies_different(session, table, self._good)  # a prepared transaction must survive
+                return True
+            self._blocked_since_s = self._table_lock_at_s = clock.monotonic()
+        if clock.monotonic() >= self._table_lock_at_s:
+            if await _log_checksum(session, table, self._good, source, lock_table=True):
+                self._table_lock_interval_s = TABLE_LOCK_INTERVAL_S_MIN
+                return True
+            self._table_lock_at_s = clock.monotonic() + self._table_lock_interval_s
+            self._table_lock_interval_s = min(2 * self._table_lock_interval_s, TABLE_LOCK_INTERVAL_S_MAX)
+            self.has_long_transaction = self._triggers is not None
+        return self.has_long_transaction and await _log_checksum_without_locks(session, table, self._good, source)
+
+
+async def _commit_barrier(session: protocol.Connection) -> int:
+    """Commits a transaction, and returns its sequence number. The recorder has then seen all earlier ones."""
+    await session.execute(verdict.build_progress_update("barrier", "0"), "COMMIT")
+    (gtid,) = await session.values("SELECT @@last_gtid")
+    return binlog.parse_gtid(gtid).sequence
+
+
+async def _compare_definition(session: protocol.Connection, table: Table, good: int) -> None:
+    """Logs the checksum of the options and columns of `table`. Raises SqlError."""
+    await session.execute(f"SELECT 1 FROM {table.quoted_name} LIMIT 0")  # DDL now waits for this transaction
+    checksum, version = await session.values(f"SELECT {table.definition_checksum}, VERSION()")
+    await catalog.check_none_skipped(session)
+    difference = f"IF(VERSION() = {quote(version)}, {table.definition_checksum} - {checksum}, 0)"
+    await session.execute(_build_addition(table.schema, table.name, good, difference), "COMMIT")
 
 
 async def _report_times(session: protocol.Connection, triggers: Triggers) -> int:
@@ -458,6 +564,34 @@ async def _log_checksum(
         return False
     await session.execute("UNLOCK TABLES")
     return True
+
+
+async def _log_checksum_without_locks(session: protocol.Connection, table: Table, good: int, source: str) -> bool:
+    """Logs the checksum of the committed rows in `source`. Returns False if they change meanwhile.
+
+    Only the other servers run the logged query. The primary reads the rows before and after it. If a row changes in
+    between and changes back, the other servers count as different, which costs a copy but no data.
+    """
+    if await session.query("XA RECOVER"):  # the other servers have the locks of a prepared transaction too
+        return False
+    query = f"SELECT {catalog.build_checksum(table.values)} {source}"
+    try:
+        checksum, server_id = await session.values(f"SELECT ({query}), @@global.server_id")
+        other_checksum = f"IF(@@global.server_id = {server_id}, NULL, ({query}))"
+        await session.execute(verdict.build_progress_update("checksum", other_checksum), "COMMIT")
+        is_unchanged = await session.values(query) == [checksum]
+        if is_unchanged:
+            logged = "FROM sixfold.progress WHERE name = 'checksum'"
+            await session.execute(
+                _build_addition(table.schema, table.name, good, f"IFNULL(value - {checksum}, 0)", logged)
+            )
+        await session.execute("COMMIT")
+    except SqlError as error:
+        await session.execute("ROLLBACK")
+        if error.code not in _LOCK_ERRORS:
+            raise
+        return False
+    return is_unchanged
 
 
 async def _mark_copies_different(session: protocol.Connection, table: Table, good: int) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import math
 import os
 import struct
+from collections.abc import Callable
 from pathlib import Path
 from typing import cast
 
@@ -30,15 +31,18 @@ _SEMI_SYNC = 0xEF
 SERVER_ID = 0xFFFFFFF6
 """The recorder's server id. It is unusual on purpose: if two replicas share an id, a primary disconnects the older."""
 
+EventCallback = Callable[[bytes], None]
+
 
 class BinlogAssembler:
     """Collects the primary's binlog stream into chunks to store, and prepares the acknowledgements to send back.
 
-    The stream starts after the transaction `gtid`. Does no I/O.
+    The stream starts after the transaction `gtid`. `on_event` gets each event of a transaction. Does no I/O.
     """
 
-    def __init__(self, gtid: Gtid) -> None:
+    def __init__(self, gtid: Gtid, on_event: EventCallback = lambda _: None) -> None:
         self._gtid = gtid
+        self._on_event = on_event
         self._events = bytearray()
         self._complete_bytes = 0
         """Bytes of `_events` up to the end of the transaction `_gtid`."""
@@ -51,8 +55,6 @@ class BinlogAssembler:
         self._is_ack_requested = False
         self._is_first_heartbeat = True
         self._acknowledgement = b""
-        self.first_ddl = 0
-        """The sequence number of the first DDL statement since this attribute was last set to 0."""
 
     @property
     def is_full(self) -> bool:
@@ -92,6 +94,7 @@ class BinlogAssembler:
         elif kind == binlog.GTID:
             self._start_transaction(event)
         elif self._open_gtid is not None:
+            self._on_event(event)
             self._events += event
             if binlog.is_transaction_end(event, standalone=self._standalone):
                 self._gtid, self._open_gtid, self._complete_bytes = self._open_gtid, None, len(self._events)
@@ -109,8 +112,7 @@ class BinlogAssembler:
                 "gtid_strict_mode on, and do not set gtid_domain_id"
             )
         self._open_gtid, self._standalone = gtid, binlog.is_standalone(event)
-        if binlog.is_ddl(event):
-            self.first_ddl = self.first_ddl or gtid.sequence
+        self._on_event(event)
         self._events += event
 
     def pop_ready(self) -> tuple[bytes, Gtid | None, bytes]:
@@ -225,7 +227,6 @@ class Recorder:
         self._keys = keys
         self.gtid = gtid
         """The last durable transaction."""
-        self._first_ddl = 0
         self._append_started_s: float | None = None
 
     @property
@@ -234,11 +235,6 @@ class Recorder:
         started_s = self._append_started_s
         return 0 if started_s is None else int(1000 * (self._writer.clock.monotonic() - started_s))
 
-    def pop_first_ddl(self) -> int:
-        """Returns the sequence number of the first DDL statement since the last call; 0 if there was none."""
-        sequence, self._first_ddl = self._first_ddl, 0
-        return sequence
-
     async def append_marker(self) -> None:
         """Appends a record that contains no transaction to the volume.
 
@@ -246,10 +242,16 @@ class Recorder:
         """
         await self._append(log.Encoder(self._keys, self.gtid), b"", self.gtid)
 
-    async def run(self, primary: protocol.Connection, binlog_directory: Path | None = None) -> None:
+    async def run(
+        self,
+        primary: protocol.Connection,
+        binlog_directory: Path | None = None,
+        on_event: EventCallback = lambda _: None,
+    ) -> None:
         """Appends the binlog of the MariaDB server `primary` to the volume, until cancelled.
 
-        With the `binlog_directory` of a server on this machine, each commit group takes one append.
+        With the `binlog_directory` of a server on this machine, each commit group takes one append. `on_event` gets
+        the events of each transaction before it is acknowledged.
 
         This method may be called again with another connection. It waits while the volume has no quorum. Raises
         StaleWriterError if another recorder has taken over. Errors of the method `BinlogAssembler.add` are passed on.
@@ -261,14 +263,13 @@ class Recorder:
         )
         primary.send(struct.pack("<BI3xH8x", protocol.COM_REGISTER_SLAVE, SERVER_ID, 0), first=True)
         await primary.read_packet()
-        assembler, encoder = BinlogAssembler(self.gtid), log.Encoder(self._keys, self.gtid)
+        assembler, encoder = BinlogAssembler(self.gtid, on_event), log.Encoder(self._keys, self.gtid)
         with contextlib.closing(BinlogReceiver(assembler, binlog_directory)) as receiver:
             primary.set_receiver(receiver)
             primary.send(struct.pack("<BIHI", protocol.COM_BINLOG_DUMP, 4, 0, SERVER_ID), first=True)
             while True:
                 # One append at a time: what arrives during an append goes into the next one.
                 await receiver.wait_for_group()
-                self._first_ddl, assembler.first_ddl = self._first_ddl or assembler.first_ddl, 0
                 events, gtid, acknowledgement = assembler.pop_ready()
                 if events:
                     await self._append(encoder, events, gtid)

@@ -24,13 +24,15 @@ OWN_SCHEMA = "sixfold"
 _CHARS_MAX = 1 << 20
 _SQL_MODE, _CATALOG, _CHARSET = 1, 6, 4
 _STATUS_BYTES = {0: 4, _SQL_MODE: 8, 3: 4, _CHARSET: 6}
-_ANSI_QUOTES, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 20
+_ANSI_QUOTES, _MSSQL, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 10, 1 << 20
+_DIALECTS = sum(1 << bit for bit in range(8, 19)) | _NO_BACKSLASH_ESCAPES | 1 << 32
+"""The SQL modes from POSTGRESQL to ANSI, and EMPTY_STRING_IS_NULL."""
 
 _EMPTIES = re.compile(r"TRUNCATE( TABLE)? |DROP (TABLE|SEQUENCE)( IF EXISTS)? |CREATE OR REPLACE (TABLE|SEQUENCE) ")
 _EMPTIES_SCHEMA = re.compile(r"DROP (DATABASE|SCHEMA)( IF EXISTS)? |CREATE OR REPLACE (DATABASE|SCHEMA) ")
-_CREATES = re.compile(r"CREATE( OR REPLACE)? TABLE( IF NOT EXISTS)? ")
-_ALTERS = re.compile(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)? ")
-_RENAMES = re.compile(r"RENAME TABLES? ")
+CREATES = re.compile(r"CREATE( OR REPLACE)? TABLE( IF NOT EXISTS)? ")
+ALTERS = re.compile(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)? ")
+RENAMES = re.compile(r"RENAME TABLES? ")
 _WRITES = re.compile(
     r"(ANALYZE (FORMAT \S+ )?)?(INSERT|UPDATE|DELETE|REPLACE|LOAD|SELECT|DO|WITH) |CREATE( OR REPLACE)? TABLE .* SELECT "
 )
@@ -38,7 +40,7 @@ _WRITES_ONE_TABLE = re.compile(
     r"(INSERT|REPLACE)( IGNORE)?( INTO)? |UPDATE (?=\S+( \. \S+)? SET )|DELETE FROM (?=\S+( \. \S+)? (WHERE |$))"
 )
 # These patterns apply to one clause of ALTER TABLE.
-_MOVES_ROWS = re.compile(r"(RENAME(?! COLUMN | INDEX | KEY )|EXCHANGE|CONVERT (PARTITION|TABLE)) ")
+MOVES_ROWS = re.compile(r"(RENAME(?! COLUMN | INDEX | KEY )|EXCHANGE|CONVERT (PARTITION|TABLE)) ")
 _CASCADES = re.compile(r"\bON (DELETE|UPDATE) (CASCADE|SET) ")
 _KEEPS_VALUES = re.compile(
     r"((ALGORITHM|LOCK|COMMENT|AUTO_INCREMENT|ROW_FORMAT) \S+ |ENGINE INNODB |FORCE |(DIS|EN)ABLE KEYS )*"
@@ -67,7 +69,7 @@ class Statement:
     """An SQL statement from a binlog event."""
 
     def __init__(self, event: bytes) -> None:
-        schema_bytes, _, status_bytes = struct.unpack_from("<BHH", event, binlog.HEADER.size + 8)
+        schema_bytes, self._error_code, status_bytes = struct.unpack_from("<BHH", event, binlog.HEADER.size + 8)
         status_start = binlog.HEADER.size + (26 if event[4] == _EXECUTE_LOAD else 13)
         schema_start = status_start + status_bytes
         status = _parse_status(event[status_start:schema_start])
@@ -76,11 +78,27 @@ class Statement:
         self._sql_mode = int.from_bytes(status.get(_SQL_MODE, b""), "little")
         client_collation = int.from_bytes(status.get(_CHARSET, b"")[:2], "little")
         self.text = _decode(columns.inflate(data) if event[4] == _QUERY_COMPRESSED else data, client_collation)
+        self._is_utf8 = columns.get_charset(client_collation).startswith("utf8")
+
+    @property
+    def is_understood(self) -> bool:
+        """Whether the statement has succeeded, and its tokens are certainly those that every server reads.
+
+        MariaDB 10.11.19 logs `CREATE TABLE … SELECT` in UTF-8, but with the client's character set.
+        """
+        is_decoded = self._is_utf8 or self.text.isascii()
+        has_brackets = self._sql_mode & _MSSQL and "[" in self.text
+        return is_decoded and not has_brackets and not self._error_code and len(self.text) <= _CHARS_MAX
+
+    @property
+    def has_dialect(self) -> bool:
+        """Whether its SQL mode makes MariaDB omit or misread parts of a `CREATE TABLE` that it has written itself."""
+        return bool(self._sql_mode & _DIALECTS)
 
     def is_dml(self) -> bool:
         """Whether the statement writes rows, so that a rollback undoes it. A rollback does not undo DDL."""
-        words = _to_words(self._tokenize())
-        return bool(_WRITES.match(words)) and not _CREATES.match(words)
+        words = to_words(self.tokenize())
+        return bool(_WRITES.match(words)) and not CREATES.match(words)
 
     def find_effects(self, names: Collection[Name]) -> Iterator[tuple[Name, Effect]]:
         """Yields what the statement does to each of the tables `names`; nothing for a table that keeps its rows."""
@@ -92,46 +110,51 @@ class Statement:
                 yield similar, Effect.ALTERS if effect is Effect.TRUNCATES else effect
 
     def _find_all_effects(self, names: Collection[Name]) -> Iterator[tuple[Name, Effect]]:
-        tokens = self._tokenize()
-        words = _to_words(tokens)
+        tokens = self.tokenize()
+        words = to_words(tokens)
         if verb := _EMPTIES_SCHEMA.match(words):
-            schema = unquote(_skip(tokens, verb)[0])
+            schema = unquote(skip(tokens, verb)[0])
             yield from (((schema, name[1]), Effect.TRUNCATES) for name in names if name[0].lower() == schema.lower())
         elif verb := _EMPTIES.match(words):
-            rest = _skip(tokens, verb)
+            rest = skip(tokens, verb)
             items = _split_list(rest) if words.startswith("DROP") else [rest]
-            yield from ((self._read_name(item)[0], Effect.TRUNCATES) for item in items)
-        elif verb := _RENAMES.match(words):
-            yield from ((name, Effect.ALTERS) for name in self._list_names(_skip(tokens, verb)))
-        elif verb := _ALTERS.match(words):
-            yield from self._find_alter_effects(_skip(tokens, verb), ignores_errors="IGNORE" in verb[0])
-        if (verb := _CREATES.match(words) or _ALTERS.match(words)) and _CASCADES.search(words):
-            yield self._read_name(_skip(tokens, verb))[0], Effect.CASCADES
+            yield from ((self.read_name(item)[0], Effect.TRUNCATES) for item in items)
+        elif verb := RENAMES.match(words):
+            yield from ((name, Effect.ALTERS) for name in self._list_names(skip(tokens, verb)))
+        elif verb := ALTERS.match(words):
+            yield from self._find_alter_effects(skip(tokens, verb), ignores_errors="IGNORE" in verb[0])
+        if (verb := CREATES.match(words) or ALTERS.match(words)) and _CASCADES.search(words):
+            yield self.read_name(skip(tokens, verb))[0], Effect.CASCADES
         if _WRITES.match(words) and not self._is_own_write(tokens, words, names):
             identifiers = {self._schema, *map(unquote, tokens)}
             for name in names:
                 yield name, Effect.WRITES if identifiers.issuperset(name) else Effect.WRITES_INDIRECTLY
 
     def _find_alter_effects(self, tokens: list[str], *, ignores_errors: bool) -> Iterator[tuple[Name, Effect]]:
-        table, rest = self._read_name(tokens)
-        if wait := re.match(r"WAIT \S+ |NOWAIT ", _to_words(rest[:2])):
-            rest = _skip(rest, wait)
+        table, clauses = self.read_alter(tokens)
         changed = [table] if ignores_errors else []  # IGNORE deletes the rows that violate a new constraint
-        for clause in _split_list(rest):
-            words = _to_words(clause)
+        for clause in clauses:
+            words = to_words(clause)
             if not _KEEPS_VALUES.fullmatch(words):
                 changed.append(table)
-            if verb := _MOVES_ROWS.match(words):
-                changed += self._list_names(_skip(clause, verb))
+            if verb := MOVES_ROWS.match(words):
+                changed += self._list_names(skip(clause, verb))
         yield from ((name, Effect.ALTERS) for name in dict.fromkeys(changed))
 
     def _is_own_write(self, tokens: list[str], words: str, names: Collection[Name]) -> bool:
         if not (verb := _WRITES_ONE_TABLE.match(words)):
             return False
-        target, _ = self._read_name(_skip(tokens, verb))
+        target, _ = self.read_name(skip(tokens, verb))
         return target[0] == OWN_SCHEMA and target not in names
 
-    def _read_name(self, tokens: list[str]) -> tuple[Name, list[str]]:
+    def read_alter(self, tokens: list[str]) -> tuple[Name, list[list[str]]]:
+        """Returns the table and the clauses in the `tokens` after ALTER TABLE."""
+        table, rest = self.read_name(tokens)
+        if wait := re.match(r"WAIT \S+ |NOWAIT ", to_words(rest[:2])):
+            rest = skip(rest, wait)
+        return table, _split_list(rest)
+
+    def read_name(self, tokens: list[str]) -> tuple[Name, list[str]]:
         """Returns the table's name at the start of `tokens`, and the tokens after it."""
         match tokens:
             case [schema, ".", table, *rest] if schema != ".":
@@ -144,11 +167,12 @@ class Statement:
         """Returns everything in `tokens` that can be the name of a table, each once."""
         names = []
         while tokens:
-            name, tokens = self._read_name(tokens)
+            name, tokens = self.read_name(tokens)
             names.append(name)
         return list(dict.fromkeys(names))
 
-    def _tokenize(self) -> list[str]:
+    def tokenize(self) -> list[str]:
+        """Returns the words, quoted texts, and the characters `.,()@`."""
         has_escapes = not self._sql_mode & _NO_BACKSLASH_ESCAPES
         quoted = (
             _build_quoted_pattern("`", has_escapes=False),
@@ -156,7 +180,7 @@ class Statement:
             _build_quoted_pattern('"', has_escapes=has_escapes and not self._sql_mode & _ANSI_QUOTES),
         )
         comment = r"/\*M?!\d*|/\*.*?\*/|(?:#|--\s)[^\n]*"  # or the start of one that MariaDB executes
-        pattern = rf"{comment}|({'|'.join(quoted)}|[\w$\x80-\uffff]+|[.,()])"
+        pattern = rf"{comment}|({'|'.join(quoted)}|[\w$\x80-\uffff]+|[.,()@])"
         tokens = [token for token in re.findall(pattern, self.text[:_CHARS_MAX], re.DOTALL) if token]
         keywords = [token.upper() for token in tokens]
         while keywords[:2] == ["SET", "STATEMENT"] and "FOR" in keywords:
@@ -193,12 +217,13 @@ def _build_quoted_pattern(quote: str, *, has_escapes: bool) -> str:
     return f"{quote}(?:{character}|{quote}{quote})*{quote}"
 
 
-def _to_words(tokens: list[str]) -> str:
+def to_words(tokens: list[str]) -> str:
     """Returns the tokens in upper case, each followed by a space. `?` replaces a quoted one."""
     return "".join("? " if token[0] in "`'\"" else re.sub(r"\s", "_", token.upper()) + " " for token in tokens)
 
 
-def _skip(tokens: list[str], words: re.Match[str]) -> list[str]:
+def skip(tokens: list[str], words: re.Match[str]) -> list[str]:
+    """Returns the tokens after those that `words`, a match at the start of `to_words(tokens)`, covers."""
     return tokens[words[0].count(" ") :]
 
 
