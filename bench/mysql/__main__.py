@@ -11,15 +11,18 @@ import json
 import sys
 from collections.abc import Sequence
 
-from bench.mysql import crashes, databases, history, peers, rates, restore, suites, switchover
+from bench.mysql import crashes, databases, history, overload, peers, rates, restore, suites, switchover
 from bench.runtime import scale
 from bench.volume.bars import Bar, print_beside_bars
 
-FAULTS = (*history.FAULTS, *suites.FAULTS)
+FAULTS = (*history.FAULTS, *suites.FAULTS, "overload_faults")
 """Results that must be 0 on every machine."""
 BARS = {
     **dict.fromkeys(FAULTS, Bar("<=", 0)),
-    "failover_p99_s": Bar("<=", 3),
+    "failover_killed_p99_s": Bar("<=", 2.5),
+    "failover_hung_p99_s": Bar("<=", 4),
+    "failover_lost_p99_s": Bar("<=", 4),
+    "overload_failovers": Bar("<=", 0),
     "switchover_pause_s": Bar("<=", 2),
     "commits_16_vs_two_copies": Bar(">=", 2),
     "commits_64_vs_two_copies": Bar(">=", 2.5),
@@ -34,7 +37,8 @@ BARS = {
     "clone_s": Bar("<=", 5),
 }
 PARTS = {
-    "crashes": (*history.FAULTS, "failover_p99_s"),
+    "crashes": (*history.FAULTS, *(f"failover_{kind}_p99_s" for kind in crashes.FAILOVERS)),
+    "overload": ("overload_failovers", "overload_faults"),
     "switchover": ("switchover_pause_s",),
     "commits": tuple(rates.RATIOS),
     "reads": (rates.READS,),
@@ -43,7 +47,7 @@ PARTS = {
     "suites": suites.FAULTS,
 }
 """The keys of each part. `--only` accepts both, and patterns of keys."""
-KILLS, SWITCHOVERS = 100, 3
+KILLS, SWITCHOVERS = 120, 3
 
 
 def select_keys(patterns: Sequence[str], bus: str) -> tuple[str, ...]:
@@ -79,6 +83,9 @@ async def measure(size: scale.Scale, bus: str, rounds: int | None) -> dict[str, 
     if "crashes" in parts:
         async with databases.running(bus, "bank") as database:
             note(await crashes.measure(database, rounds or scaled(KILLS), seed=1))
+    if "overload" in parts:
+        async with databases.running(bus, "busy") as database:
+            note(await overload.measure(database, scaled(overload.DURATION_S)))
     if "switchover" in parts:
         async with databases.running(bus, "lagging") as database:
             note(await switchover.measure(database, rounds or scaled(SWITCHOVERS)))

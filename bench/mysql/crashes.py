@@ -1,4 +1,4 @@
-"""`kill -9` of the parts of a database while clients transfer money and run DDL, and how long commits stop."""
+"""Crashes and hangs of the parts of a database while clients transfer money and run DDL, and how long commits stop."""
 
 from __future__ import annotations
 
@@ -30,20 +30,27 @@ from sixfold.supervisor import control
 CLIENTS = 32
 MARIADB, SERVER, SUPERVISOR = "primary's mariadbd", "primary's process", "supervisor"
 REPLICA_MARIADB, REPLICA_SERVER, ZONE, NODE = "replica's mariadbd", "replica's process", "zone", "node"
+HUNG_MARIADB = "primary's mariadbd hangs"
 RANDOM_DDL = "after DDL with random values"
 """Not a victim: just before the kill, the replica gets other rows than the primary."""
 ROUNDS = (
-    *[(MARIADB,), (SERVER,)] * 4,
+    *[(MARIADB,), (HUNG_MARIADB,), (SERVER,)] * 6,
     *[(ZONE, RANDOM_DDL), (ZONE, NODE), (SUPERVISOR,), (REPLICA_SERVER, NODE)],
     *[(MARIADB, ZONE), (SERVER, ZONE), (SERVER, ZONE, NODE), (MARIADB, REPLICA_MARIADB)],
     *[(SERVER, REPLICA_SERVER), (SERVER, SUPERVISOR), (MARIADB, NODE, RANDOM_DDL), (SERVER, NODE)],
 )
 """What is killed at once. They are repeated in random order."""
+FAILOVERS = {"killed": MARIADB, "hung": HUNG_MARIADB, "lost": SERVER}
+"""The rounds whose pauses are reported. A killed process stays away, and takes its MariaDB along, like a lost machine."""
 RETRY_S = 0.05
 VERDICT_S = 0.7
 """After this time without a primary, the replica has applied the log and reported its verdict."""
 DDL_PAUSE_S_MAX = 4.0
-"""Before each migration of two statements. The pause is random, so kills come both before and after its comparison."""
+"""Before each migration that computes values. The pause is random, so kills come before and after its comparison."""
+REINDEX_PAUSE_S = 1.0
+"""Before each series of statements that compute nothing."""
+COMPUTED_S = 1.0
+"""A fault is reported separately if it comes during DDL that computes values, or within this time after it."""
 PAUSE_S = 0.3
 """Between two transfers of a client while the killed processes return. Otherwise the clients do not pause."""
 ROLLBACK_SHARE = 0.1
@@ -56,7 +63,7 @@ TABLES = (
 
 
 class Clients:
-    """Threads that transfer money at the primary's address, one that runs DDL there, and one that adds up at the replicas'."""
+    """Threads that transfer money at the primary's address, two that run DDL there, and one that adds up at the replicas'."""
 
     def __init__(self, login: Login, rng: random.Random, count: int = CLIENTS) -> None:
         self.history = history.History()
@@ -74,7 +81,7 @@ class Clients:
     def running(self) -> Iterator[None]:
         """Runs them while the block does."""
         work = [(self._login, self._transfer)] * self._count + [(self._login.at(self._login.port + 1), self._add_up)]
-        work.append((self._login, self._migrate))
+        work += [(self._login, self._migrate), (self._login, self._reindex)]
         with concurrent.futures.ThreadPoolExecutor(len(work)) as pool:
             threads = [pool.submit(self._repeat, *task) for task in work]
             try:
@@ -133,6 +140,11 @@ class Clients:
         self.migrations.add_column(cursor, migrations.DETERMINISTIC)
         cursor.execute("ALTER TABLE accounts FORCE")
 
+    def _reindex(self, cursor: Cursor) -> None:
+        self._stopping.wait(REINDEX_PAUSE_S)
+        for statement in migrations.REINDEX:
+            cursor.execute(statement)
+
     def _add_up(self, cursor: Cursor) -> None:
         self._stopping.wait(0.1)
         cursor.execute("SELECT * FROM accounts")
@@ -146,8 +158,8 @@ class Outage(NamedTuple):
 
     pause_s: float
     """From the kill to the next commit."""
-    was_pending: bool
-    """Whether the primary died between DDL and its comparison. The replica then waits for the primary's files."""
+    has_computed: bool
+    """Whether DDL had just computed values. The replica may then wait for the primary's files."""
 
 
 async def _crash(database: Database, clients: Clients, victims: Sequence[str], rng: random.Random) -> Outage:
@@ -172,12 +184,15 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
     others = {MARIADB: primary.pid, REPLICA_MARIADB: replica.pid, SUPERVISOR: status.pid}
     clients.hurrying.set()
     await asyncio.to_thread(clients.next_commit, time.monotonic())
-    await asyncio.sleep(rng.uniform(0.05, 0.5))
+    await asyncio.sleep(rng.uniform(0.05, DDL_PAUSE_S_MAX / 2))
     if RANDOM_DDL in victims:
         await asyncio.to_thread(clients.add_random_column)
     for pid in (*(others[victim] for victim in victims if victim in others), *processes.values()):
         os.kill(pid, signal.SIGKILL)
+    if HUNG_MARIADB in victims:
+        os.kill(primary.pid, signal.SIGSTOP)
     killed_s = time.monotonic()
+    has_computed = killed_s < clients.migrations.ended_s + COMPUTED_S
     committed = asyncio.create_task(asyncio.to_thread(clients.next_commit, killed_s))
     was_pending = False
     if SUPERVISOR in victims:  # it owns the embedded bus, and all processes end without it
@@ -195,7 +210,7 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
             await control.send_request(system.data_dir, "start", list(processes), timeout_s=WAIT_S)
     await committed
     clients.hurrying.clear()
-    return Outage(committed.result() - killed_s, was_pending)
+    return Outage(committed.result() - killed_s, has_computed)
 
 
 async def _wait_for_exit(pid: int) -> None:
@@ -227,7 +242,7 @@ async def measure(database: Database, kills: int, seed: int) -> dict[str, float]
     with clients.running():
         for number, victims in enumerate(plan[:kills], 1):
             outages[victims].append(outage := await _crash(database, clients, victims, rng))
-            label = ", ".join(victims) + (" (DDL not compared)" if outage.was_pending else "")
+            label = ", ".join(victims) + (" (DDL has just computed values)" if outage.has_computed else "")
             count = len(clients.history.acknowledged)
             print(f"  {number}: {label}: next commit after {outage.pause_s:.2f} s; {count:,} so far", flush=True)
     client_history, servers = clients.history, await read_tables(database)
@@ -242,18 +257,15 @@ async def measure(database: Database, kills: int, seed: int) -> dict[str, float]
         **history.judge(client_history, servers),
     }
     results["lost"] += len(clients.migrations.lost)
-    failovers = [*outages[MARIADB,], *outages[SERVER,]]
     kinds = {
-        "_mariadbd": outages[MARIADB,],
-        "_process": outages[SERVER,],
-        "_verified": [outage for outage in failovers if not outage.was_pending],
-        "_pending": [outage for outage in failovers if outage.was_pending],
-        "": failovers,
+        name: [outage for outage in outages[victim,] if not outage.has_computed] for name, victim in FAILOVERS.items()
     }
+    kinds["computed"] = [outage for victim in FAILOVERS.values() for outage in outages[victim,] if outage.has_computed]
     for kind, selected in kinds.items():
         if values := [outage.pause_s for outage in selected]:
             results |= {
-                f"failover{kind}_p50_s": statistics.median(values),
-                f"failover{kind}_p99_s": percentile(values, 99),
+                f"failover_{kind}_count": len(values),
+                f"failover_{kind}_p50_s": statistics.median(values),
+                f"failover_{kind}_p99_s": percentile(values, 99),
             }
     return results

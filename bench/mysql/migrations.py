@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 import itertools
+import math
 import threading
+import time
 from typing import Any
 
 from pymysql.cursors import Cursor
 
-TABLES = ("CREATE TABLE notes (id INT PRIMARY KEY)", "INSERT INTO notes SELECT seq FROM seq_1_to_100")
+TABLES = (
+    "CREATE TABLE notes (id INT PRIMARY KEY)",
+    "INSERT INTO notes SELECT seq FROM seq_1_to_100",
+    "CREATE TABLE prices (id INT PRIMARY KEY, cents INT)",
+    "CREATE TABLE next_prices LIKE prices",
+)
+REINDEX = (
+    "TRUNCATE next_prices",
+    "INSERT INTO next_prices SELECT seq, RAND() * 1000 FROM seq_1_to_100",
+    "RENAME TABLE prices TO old_prices, next_prices TO prices, old_prices TO next_prices",
+)
+"""Fills a table and swaps it in, as a shop's indexer does."""
 DETERMINISTIC, RANDOM = "BIGINT DEFAULT (id * {number})", "CHAR(36) DEFAULT UUID()"
 """Definitions of new columns. With the second, a replica computes other values than the primary."""
 COLUMNS = 20
@@ -22,6 +35,8 @@ class Migrations:
         self.acknowledged = 0
         self.lost: set[str] = set()
         """The acknowledged columns that were missing later, or had other values."""
+        self.ended_s = -math.inf
+        """When the last change ended, by the monotonic clock; infinite while one runs."""
         self._columns: dict[str, tuple[Any, ...] | None] = {}
         """The values of each acknowledged column; None until they have been read."""
         self._numbers = itertools.count()
@@ -35,7 +50,11 @@ class Migrations:
                 self._columns.pop(name, None)
             number = next(self._numbers)
             changes = [f"ADD c{number} {definition.format(number=number)}", *(f"DROP {name}" for name in oldest)]
-            cursor.execute(f"ALTER TABLE notes {', '.join(changes)}")
+            self.ended_s = math.inf
+            try:
+                cursor.execute(f"ALTER TABLE notes {', '.join(changes)}")
+            finally:
+                self.ended_s = time.monotonic()
             self._columns[f"c{number}"] = None
             self.acknowledged += 1
             self.check(cursor)
