@@ -100,17 +100,18 @@ class Election:
         }
 
     @property
-    def ready_replicas(self) -> dict[str, DatabaseServerReported]:
-        """The other servers that can take over at once: they are healthy, verified, and have little lag."""
+    def close_replicas(self) -> dict[str, DatabaseServerReported]:
+        """The other healthy replicas that have little lag, by name."""
         return {
             server: report
             for server, report in self.healthy_replicas.items()
-            if server != self.name and report.verdict == VERIFIED and report.lag_ms < LAG_MS_MAX
+            if server != self.name and report.lag_ms < LAG_MS_MAX
         }
 
     def list_current_replicas(self, gtid: str) -> list[str]:
-        """Returns the ready replicas whose last transaction is `gtid`."""
-        return [server for server, report in self.ready_replicas.items() if report.gtid == gtid]
+        """Returns the other healthy replicas that are verified, and whose last transaction is `gtid`."""
+        replicas = self.close_replicas.items()
+        return [server for server, report in replicas if (report.gtid, report.verdict) == (gtid, VERIFIED)]
 
     @property
     def preferred(self) -> str:

@@ -24,7 +24,7 @@ from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.volume import client as volumes
 
 RESPONSE_TIMEOUT_S = 20.0
-"""MariaDB is killed if it does not respond within this time; the primary's earlier, if a replica is ready."""
+"""MariaDB is killed if it does not respond within this time; the primary's earlier, if a replica has little lag."""
 DRAIN_TIMEOUT_S = 3
 """How long a primary that stops or hands over waits for running writes. Then a stop ends them; a switch-over waits."""
 DRAIN_RETRY_S = 7.0
@@ -218,9 +218,10 @@ class Server:
                 await race(self._engine.ping(), self._step_back_while_silent())
 
     async def _step_back_while_silent(self) -> None:
-        """Gives up the role after the database's `failover_ms`. Raises DatabaseError if a replica must take over.
+        """Gives up the role after the database's `failover_ms`. Raises DatabaseError if the primary must end.
 
-        Like the election, it counts steps instead of reading a clock. So a pause of this process blames nobody.
+        Like the election, it counts steps instead of reading a clock. So a pause of this process blames nobody. A
+        replica with little lag shows that not all servers hang. If it is not verified, this server returns as the primary.
         """
         member = self._member
         limit = member.election.timeout_reports
@@ -229,8 +230,8 @@ class Server:
             role = member.report.role
             if role == election.REPLICA and count >= limit - 2:  # first, in case the primary hangs too
                 member.update(role=election.UNVERIFIED, message="MariaDB does not respond")
-            elif role in (election.PROMOTING, election.PRIMARY) and count >= limit and member.election.ready_replicas:
-                raise DatabaseError(f"MariaDB has not responded for {count * REPORT_S:g} s, so a replica takes over")
+            elif role in (election.PROMOTING, election.PRIMARY) and count >= limit and member.election.close_replicas:
+                raise DatabaseError(f"MariaDB has not responded for {count * REPORT_S:g} s")
 
     @contextlib.asynccontextmanager
     async def _limit_response_time(self) -> AsyncIterator[None]:
