@@ -27,6 +27,7 @@ from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions import debian
 from sixfold_functions.mysql import accounts, bootstrap, diagnostics, disk, fulltext, scheduler, settings, versions
 from sixfold_functions.mysql.accounts import OPERATOR
+from sixfold_functions.mysql.bulk_inserts import BulkInsertGuard
 from sixfold_functions.mysql.comparison.catalog import ER_LOCK_WAIT_TIMEOUT
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.primary import Comparer, Triggers
@@ -179,6 +180,7 @@ class Engine:
         """What the server has compared as the primary. It exists if the present files have been the primary's."""
         self._verdicts = VerdictReader()
         self._comparer: Comparer | None = None
+        self._bulk_insert_guard: BulkInsertGuard | None = None
         self._temporary = directory / "tmp"
         self._row_locks = diagnostics.RowLockMonitor(clock)
         self._disk_probe = disk.DiskProbe(directory)
@@ -611,8 +613,15 @@ class Engine:
         await self.admin.execute(f"SET GLOBAL gtid_domain_id={domain}, SESSION gtid_domain_id={domain}")
         await self.admin.execute("SET GLOBAL rpl_semi_sync_master_enabled=1")
         await self.disconnect(await diagnostics.list_clients(self.admin))  # they came to read, and could soon write
-        with contextlib.closing(await self.connect()) as stream:
-            yield stream
+        with contextlib.closing(await self.connect()) as stream, contextlib.closing(await self.connect()) as connection:
+            self._bulk_insert_guard = BulkInsertGuard(connection, self._clock)
+            async with self._bulk_insert_guard.sample_counters():
+                yield stream
+
+    async def check_commits(self, events: list[bytes]) -> None:
+        """Raises DatabaseError if the next `events` of the binlog stream may differ from the rows that InnoDB has."""
+        assert self._bulk_insert_guard is not None, "call open_binlog_stream first"
+        await self._bulk_insert_guard.check(events)
 
     async def bootstrap(self, schema: str) -> None:
         """Creates the application's `schema`, its user and the schema `sixfold`, unless a primary has done so."""

@@ -300,8 +300,14 @@ class Server:
         await engine.wait_for_gtid(recorder.gtid)
         self._has_no_commits, self._may_be_last_primary = False, True
         async with engine.open_binlog_stream(recorder.gtid) as stream:
-            recording = recorder.run(stream, engine.data, self._member.feed.ddl.add)
+            recording = recorder.run(stream, engine.data, self._inspect_commits)
             await race(recording, self._accept_writes(recorder, is_verified=is_verified))
+
+    async def _inspect_commits(self, events: list[bytes]) -> None:
+        """Gets the binlog's events before they are stored. Raises DatabaseError to reject them."""
+        for event in events:
+            self._member.feed.ddl.add(event)
+        await self._engine.check_commits(events)
 
     async def _catch_up(self, last: Gtid) -> None:
         """Applies the log up to `last`. Withdraws the claim if that takes long, and another server has done it."""

@@ -299,6 +299,9 @@ class FakeEngine:
         with contextlib.closing(BinlogStream(self._mariadb)) as stream:
             yield stream
 
+    async def check_commits(self, events: list[bytes]) -> None:
+        pass
+
     async def bootstrap(self, schema: str) -> None:
         if not self.has_system_schema:
             await self._mariadb.commit(model.DDL, "first user")

@@ -11,7 +11,7 @@ import contextlib
 import math
 import os
 import struct
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import cast
 
@@ -31,18 +31,15 @@ _SEMI_SYNC = 0xEF
 SERVER_ID = 0xFFFFFFF6
 """The recorder's server id. It is unusual on purpose: if two replicas share an id, a primary disconnects the older."""
 
-EventCallback = Callable[[bytes], None]
-
 
 class BinlogAssembler:
     """Collects the primary's binlog stream into chunks to store, and prepares the acknowledgements to send back.
 
-    The stream starts after the transaction `gtid`. `on_event` gets each event of a transaction. Does no I/O.
+    The stream starts after the transaction `gtid`. Does no I/O.
     """
 
-    def __init__(self, gtid: Gtid, on_event: EventCallback = lambda _: None) -> None:
+    def __init__(self, gtid: Gtid) -> None:
         self._gtid = gtid
-        self._on_event = on_event
         self._events = bytearray()
         self._complete_bytes = 0
         """Bytes of `_events` up to the end of the transaction `_gtid`."""
@@ -94,7 +91,6 @@ class BinlogAssembler:
         elif kind == binlog.GTID:
             self._start_transaction(event)
         elif self._open_gtid is not None:
-            self._on_event(event)
             self._events += event
             if binlog.is_transaction_end(event, standalone=self._standalone):
                 self._gtid, self._open_gtid, self._complete_bytes = self._open_gtid, None, len(self._events)
@@ -112,7 +108,6 @@ class BinlogAssembler:
                 "gtid_strict_mode on, and do not set gtid_domain_id"
             )
         self._open_gtid, self._standalone = gtid, binlog.is_standalone(event)
-        self._on_event(event)
         self._events += event
 
     def pop_ready(self) -> tuple[bytes, Gtid | None, bytes]:
@@ -246,12 +241,12 @@ class Recorder:
         self,
         primary: protocol.Connection,
         binlog_directory: Path | None = None,
-        on_event: EventCallback = lambda _: None,
+        check: Callable[[list[bytes]], Awaitable[None]] | None = None,
     ) -> None:
         """Appends the binlog of the MariaDB server `primary` to the volume, until cancelled.
 
-        With the `binlog_directory` of a server on this machine, each commit group takes one append. `on_event` gets
-        the events of each transaction before it is acknowledged.
+        With the `binlog_directory` of a server on this machine, each commit group takes one append. `check` gets all events
+        before they are stored, and rejects them with an error.
 
         This method may be called again with another connection. It waits while the volume has no quorum. Raises
         StaleWriterError if another recorder has taken over. Errors of the method `BinlogAssembler.add` are passed on.
@@ -263,7 +258,7 @@ class Recorder:
         )
         primary.send(struct.pack("<BI3xH8x", protocol.COM_REGISTER_SLAVE, SERVER_ID, 0), first=True)
         await primary.read_packet()
-        assembler, encoder = BinlogAssembler(self.gtid, on_event), log.Encoder(self._keys, self.gtid)
+        assembler, encoder = BinlogAssembler(self.gtid), log.Encoder(self._keys, self.gtid)
         with contextlib.closing(BinlogReceiver(assembler, binlog_directory)) as receiver:
             primary.set_receiver(receiver)
             primary.send(struct.pack("<BIHI", protocol.COM_BINLOG_DUMP, 4, 0, SERVER_ID), first=True)
@@ -272,6 +267,8 @@ class Recorder:
                 await receiver.wait_for_group()
                 events, gtid, acknowledgement = assembler.pop_ready()
                 if events:
+                    if check is not None:
+                        await check(binlog.pop_events(bytearray(events)))
                     await self._append(encoder, events, gtid)
                 if acknowledgement and receiver.error is None:
                     primary.send(acknowledgement, first=True)
