@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import collections
 import uuid
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from types import TracebackType
-from typing import Any, NamedTuple, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from sixfold import clock as clocks
 from sixfold import errors, publisher
@@ -25,6 +25,11 @@ from sixfold_functions.volume import settings, topics
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.protocol.membership import INITIAL, Membership
 
+COMMAND_TIMEOUT_S = 15.0
+"""How long a command waits for the responses that it needs. On a busy machine, all nodes can miss a short timeout."""
+_FIRST_TIMEOUT_S = 1.0
+State = TypeVar("State")
+
 
 class NodeUnavailableError(errors.SixfoldError):
     """A storage node did not reply in time."""
@@ -41,6 +46,20 @@ class CompactedError(CorruptLogError):
         super().__init__(reply.error)
         self.reply = reply
         self.compacted_lsn = reply.compacted_lsn
+
+
+async def poll(request: Callable[..., Awaitable[State]], is_sufficient: Callable[[State], bool] = bool) -> State:
+    """Repeats `request(timeout_s=…)` until its result is sufficient, and returns the last result.
+
+    The first timeout is short, because each request waits that long for a node that is down. It then doubles, until
+    the timeouts add up to `COMMAND_TIMEOUT_S`.
+    """
+    remaining_s, attempt_s = COMMAND_TIMEOUT_S, _FIRST_TIMEOUT_S
+    while True:
+        state = await request(timeout_s=min(attempt_s, remaining_s))
+        if is_sufficient(state) or remaining_s <= attempt_s:
+            return state
+        remaining_s, attempt_s = remaining_s - attempt_s, 2 * attempt_s
 
 
 class NodeClient:

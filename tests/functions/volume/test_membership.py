@@ -397,8 +397,20 @@ async def test_a_replacement_is_undone_and_a_lost_quorum_rejects_one(volume: InP
         await volume.start("c3")
         await eventually(lambda: volume.has_finished("c3"), "the node that was not needed ends")
         await volume.stop("a1", "a2", "b1")
-        with pytest.raises(QuorumLostError, match=r"c1 cannot be replaced: 3 of 6 .* Nothing was changed"):
+        with (
+            mock.patch("sixfold_functions.volume.node_client.COMMAND_TIMEOUT_S", 1.0),
+            pytest.raises(QuorumLostError, match=r"c1 cannot be replaced: 3 of 6 .* Nothing was changed"),
+        ):
             await nodes.start_replacement(client, "c1", undo=False, timeout_s=30.0)
+
+
+async def test_a_replacement_waits_for_nodes_that_respond_slowly() -> None:
+    async def read_status(timeout_s: float = 1.0) -> mock.Mock:
+        return mock.Mock(writable=timeout_s > 5.0, nodes=[])
+
+    replace = mock.AsyncMock(return_value=INITIAL.start_replacement("a2"))
+    client = mock.Mock(volume="default", membership=INITIAL, status=read_status, replace=replace)
+    assert (await nodes.start_replacement(client, "a2", undo=False, timeout_s=HANG_TIMEOUT_S)).replacement == "a3"
 
 
 @pytest.mark.slow

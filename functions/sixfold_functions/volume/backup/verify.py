@@ -241,7 +241,7 @@ async def compare(
     compared: list[str] = []
     findings: list[Finding] = []
     source = node_client.BatchSource(reader, registry)
-    for ack in await source.fetch_statuses():
+    for ack in await node_client.poll(source.fetch_statuses):
         if ack.node not in set(nodes):
             continue
         last_lsn = min(ack.commit_lsn, archive.chain.last_lsn)

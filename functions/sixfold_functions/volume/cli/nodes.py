@@ -18,7 +18,7 @@ from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
-from sixfold_functions.volume import discovery, topics
+from sixfold_functions.volume import discovery, node_client, topics
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.errors import QuorumLostError, VolumeError
 from sixfold_functions.volume.protocol import placement
@@ -57,7 +57,7 @@ async def start_replacement(volume: VolumeClient, node: str, *, undo: bool, time
         raise errors.UsageError(
             f"{node!r} is not a node of volume {volume.volume}; expected one of {_format_members(members)}"
         )
-    status = await volume.status()
+    status = await node_client.poll(volume.status, lambda state: state.writable)
     if not status.writable:
         raise QuorumLostError(
             f"node {node} cannot be replaced",

@@ -18,7 +18,7 @@ from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeRetentionSet
 from sixfold_functions.volume import discovery, topics
 from sixfold_functions.volume.errors import VolumeError
-from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableError
+from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableError, poll
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.writer import retention
 
@@ -167,7 +167,7 @@ async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry
     client = NodeClient(bus, registry=registry, clock=clock, volume=volume)
     async with client:
         client.set_membership((await discovery.load(bus, registry, volume))[0].membership)
-        replies = (await client.request_all()).values()
+        replies = (await poll(client.request_all)).values()
         if not replies:
             raise NodeUnavailableError(
                 f"volume {volume}: no node responds; start them: {placement.start_command(volume)}"
