@@ -196,12 +196,12 @@ class DatabaseGapFound(Event, topic="mysql.backups", key="id"):
 
 
 class DatabaseSnapshotRequested(Event, topic="mysql.backups", key="id"):
-    """Asks the primary for a snapshot of its files. The last event for a volume counts."""
+    """Asks the primary for a snapshot of its files. The last event for each id counts."""
 
     id: str
     volume: str
     after: int
-    """The snapshot must be later than the transaction with this sequence number."""
+    """The snapshot must be later than the transaction with this sequence number. 0 withdraws the request."""
 
 
 class TableProgress(msgspec.Struct, frozen=True, kw_only=True):

@@ -169,6 +169,7 @@ class Server:
             await self._snapshots.recover_last_ddl()
             self._may_be_last_primary = self._needs_crashed_files = False
         await self._snapshots.wait_until_gaps_close(self._divergence)
+        await self._snapshots.shorten_replay()
         member.update(message="makes its files from the newest snapshot")
         old_files = engine.old_files
         with engine.replace_data_dir() as data:

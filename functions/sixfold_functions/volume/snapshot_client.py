@@ -295,6 +295,15 @@ class Backup(Snapshots):
         first_ms = await asyncio.to_thread(find_earliest_ms, backup)
         return Window(backup.url, first_ms, backup.latest_ms, backup.start_lsn + 1, backup.chain.last_lsn)
 
+    async def measure_log_bytes(self, after_lsn: int) -> int:
+        """Estimates the size of the backed-up records after `after_lsn`, from the list of objects."""
+        size_bytes = 0
+        for stored in (await self._open_archive(self.volume)).chain.objects:
+            count = stored.last_lsn - stored.first_lsn + 1
+            later_count = min(max(stored.last_lsn - after_lsn, 0), count)
+            size_bytes += stored.size * later_count // count
+        return size_bytes
+
     async def records(self, first_lsn: int, last_lsn: int) -> AsyncIterator[tuple[int, bytes]]:
         """Yields (LSN, record) from `first_lsn` to `last_lsn`, verified and decrypted.
 

@@ -238,6 +238,7 @@ async def test_after_a_crash_a_server_rejects_an_empty_volume_and_names_the_file
 ) -> None:
     monkeypatch.setattr("sixfold_functions.mysql.backup.snapshots.unpack_newest", mock.AsyncMock(return_value=True))
     monkeypatch.setattr("sixfold_functions.mysql.backup.gaps.load_open", mock.AsyncMock(return_value=None))
+    monkeypatch.setattr("sixfold_functions.mysql.backup.primary.PrimarySnapshots.shorten_replay", mock.AsyncMock())
     member, directory = mock.Mock(), tmp_path / "mysql/shop/servers/a"
     member.configure_mock(name="a", **{"database.name": "shop", "process.data_dir": tmp_path})
     member.database.volume, member.process.options = "mysql-shop", {"backup-url": (tmp_path / "other").as_uri()}

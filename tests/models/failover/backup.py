@@ -17,11 +17,18 @@ from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import SnapshotLabel
 
+RECORD_BYTES = 20_000_000
+
 
 class Snapshot(NamedTuple):
     label: str
     transactions: list[Transaction]
     copied: int
+    size_bytes: int = 0
+
+    @property
+    def lsn(self) -> int:
+        return len(self.transactions)  # a record can have several, so the real one is lower
 
 
 class Backup:
@@ -35,6 +42,10 @@ class Backup:
 
     async def window(self) -> Any:
         return types.SimpleNamespace(url="file:backup")
+
+    async def measure_log_bytes(self, after_lsn: int) -> int:
+        """Records are large here, so that a server often asks the primary for a snapshot."""
+        return RECORD_BYTES * max(len(self._link.network.records) - after_lsn, 0)
 
     def save(self, copy: Files, copied_at: Gtid) -> Snapshot:
         """Stores `copy`, which was made from a primary's files."""

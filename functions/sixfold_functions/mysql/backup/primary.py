@@ -33,6 +33,15 @@ VACANT_S = 2.0
 """After this time without a primary, a server that needs a snapshot tries to make it from a former primary's files."""
 SILENT_S = 30.0
 """After this time without a primary, a server that needs a snapshot no longer expects a silent server to return."""
+REPLAY_TRANSACTIONS_PER_S = 3000
+REPLAY_BYTES_PER_S = 10_000_000
+"""A replica's rough speed. Its time for a log is the sum of the times for the transactions and for the bytes."""
+COPY_S_MIN = 10.0
+COPY_BYTES_PER_S = 30_000_000
+"""The rough time for a snapshot of the primary: a fixed part, and one for the size of the last snapshot."""
+REPLAY_FACTOR_MAX = 2
+"""A server asks for a snapshot if applying the log would take this many times as long as the snapshot."""
+_WITHDRAWN = 0
 
 
 class PrimarySnapshots:
@@ -50,7 +59,7 @@ class PrimarySnapshots:
     # -- as the primary -------------------------------------------------------------------------------------------
 
     async def serve_requests(self) -> None:
-        """Takes a snapshot whenever a gap is open or a user asks for one, until cancelled. Reports its errors."""
+        """Takes a snapshot whenever a gap is open, or a user or a server asks for one, until cancelled. Reports its errors."""
         process, volume, clock = self._process, self._member.database.volume, self._process.clock
         has_news, due_s, pause_s = False, 0.0, RETRY_S_MIN
 
@@ -84,10 +93,11 @@ class PrimarySnapshots:
         requests = await topics.load_backup_events(
             self._process, self._member.database.volume, DatabaseSnapshotRequested
         )
-        if not requests:
+        after = max((request.after for request in requests), default=_WITHDRAWN)
+        if after == _WITHDRAWN:
             return False
         labels = [parse_label(snapshot.label) for snapshot in await self._backup.all()]
-        return all(label.copied_at.sequence <= requests[0].after for label in labels)
+        return all(label.copied_at.sequence <= after for label in labels)
 
     async def _report_failure(self, reason: str) -> None:
         member, message = self._member, f"{snapshots.PRIMARY_FAILED}: {reason}"
@@ -170,6 +180,56 @@ class PrimarySnapshots:
             await clock.sleep(POLL_S)
         member.update(needs_primary=False)
         self._recovery_problem, self._recovery_due_s = "", 0.0
+
+    async def shorten_replay(self) -> None:
+        """Gets a snapshot of the primary's files, if that is clearly faster than applying the log since the newest one.
+
+        It waits at most as long as the log would take. It gives up earlier if the primary fails or is lost, because the
+        log gives the same data. Raises the errors of the bus and the store.
+        """
+        member = self._member
+        known_gaps = await gaps.load(self._process, member.database.volume)
+        newest = next(reversed(gaps.filter_right(known_gaps, await self._backup.all())), None)
+        log_bytes = await self._backup.measure_log_bytes(newest.lsn if newest else 0)
+        if not log_bytes:
+            return
+        base = parse_label(newest.label) if newest else gaps.EMPTY
+        _, durable = await member.log.find()
+        replay_s = (durable.sequence - base.gtid.sequence) / REPLAY_TRANSACTIONS_PER_S + log_bytes / REPLAY_BYTES_PER_S
+        copy_s = COPY_S_MIN + (newest.size_bytes if newest else 0) / COPY_BYTES_PER_S
+        if replay_s < REPLAY_FACTOR_MAX * copy_s:
+            return
+        member.update(message="waits for a snapshot of the primary's files, because the log since the last one is long")
+        try:
+            await self._request_and_wait(durable.sequence, replay_s)
+        except DatabaseError as error:
+            member.logger.warning(
+                "got no snapshot of the primary's files; applying the log instead",
+                action="mysql.snapshot.withdrawn",
+                error=str(error),
+            )
+            await self._request(_WITHDRAWN)
+
+    async def _request(self, after: int) -> None:
+        volume = self._member.database.volume
+        request = DatabaseSnapshotRequested(id=f"{volume}/servers/{self._member.name}", volume=volume, after=after)
+        await topics.publish_to_backups(self._process, request)
+
+    async def _request_and_wait(self, after: int, timeout_s: float) -> None:
+        """Returns when there is a snapshot that is later than the transaction `after`. Raises DatabaseError."""
+        process, clock = self._process, self._process.clock
+        requested_ms, deadline_s = clocks.now_ms(clock), clock.monotonic() + timeout_s
+        await self._request(after)
+        vacant_since_s = clock.monotonic()
+        while all(parse_label(snapshot.label).gtid.sequence <= after for snapshot in await self._backup.all()):
+            await snapshots.check_primary_attempt(process, self._member.database.volume, requested_ms)
+            if self._member.election.leader:
+                vacant_since_s = clock.monotonic()
+            elif clock.monotonic() - vacant_since_s >= VACANT_S:
+                raise DatabaseError("the database has no primary")
+            if clock.monotonic() >= deadline_s:
+                raise DatabaseError(f"the primary took no snapshot within {timeout_s:.0f} s")
+            await clock.sleep(POLL_S)
 
     async def recover_last_ddl(self) -> None:
         """Tries to make a snapshot from the files that this server had as the primary, before it had compared its DDL."""
