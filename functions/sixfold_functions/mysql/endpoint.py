@@ -16,9 +16,10 @@ import struct
 from collections.abc import Callable
 from typing import Literal, cast
 
+from sixfold import platform
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
-from sixfold_functions.mysql import election, engine, proxy_protocol, topics
+from sixfold_functions.mysql import connection_ids, election, engine, proxy_protocol, topics
 from sixfold_functions.mysql.replication import protocol
 
 EndpointKind = Literal["primary", "replicas", "binlog"]
@@ -35,6 +36,9 @@ OPEN_LAG_MS_MAX = 15_000
 REPORT_GAP_S_MAX = 0.5
 """A longer time without any report counts as this much silence, because the bus may be down."""
 CONNECTIONS_MAX = 4000
+KEEPALIVE_IDLE_S = 60
+UNREACHABLE_S = 120
+"""A connection ends if its peer is unreachable, or accepts no data, for this time. MariaDB then releases its locks."""
 ER_CON_COUNT = 1040
 Address = tuple[str, int]
 
@@ -120,7 +124,7 @@ class Routes:
 class _ProxySocket(asyncio.Protocol):
     """One of the two sockets of a forwarded connection. It writes what it receives to the other one."""
 
-    def __init__(self, on_connected: Callable[[_ProxySocket], None]) -> None:
+    def __init__(self, on_connected: Callable[[_ProxySocket], None] = lambda _: None) -> None:
         self.other: asyncio.Transport | None = None
         self.closed = asyncio.get_running_loop().create_future()
         self.login_filter: proxy_protocol.LoginFilter | None = None
@@ -128,6 +132,9 @@ class _ProxySocket(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
+        with contextlib.suppress(OSError):  # the peer has already gone
+            connection = transport.get_extra_info("socket")
+            platform.set_keepalive(connection, idle_s=KEEPALIVE_IDLE_S, timeout_s=UNREACHABLE_S)
         self._on_connected(self)
 
     def join(self, other: _ProxySocket) -> None:
@@ -161,6 +168,30 @@ class _ProxySocket(asyncio.Protocol):
             self.closed.set_result(None)
 
 
+class _ServerSocket(_ProxySocket):
+    """The socket to a server. It keeps the server's greeting until a client is joined."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.greeting = b""
+        self.greeted = asyncio.get_running_loop().create_future()
+
+    def data_received(self, data: bytes) -> None:
+        if self.other is not None:
+            super().data_received(data)
+            return
+        self.greeting += data
+        is_complete = len(self.greeting) >= 4 + int.from_bytes(self.greeting[:3], "little")
+        if is_complete and not self.greeted.done():
+            self.greeted.set_result(None)
+
+    def join(self, other: _ProxySocket) -> None:
+        super().join(other)
+        super().data_received(self.greeting)
+        if self.closed.done():  # it has sent an error instead of a greeting
+            other.transport.close()
+
+
 class Endpoint:
     """A TCP proxy that listens on the three ports of `database` at `host`, and forwards connections to its servers."""
 
@@ -173,6 +204,7 @@ class Endpoint:
         self._clients: dict[tuple[EndpointKind, str], set[_ProxySocket]] = collections.defaultdict(set)
         """Connected clients by their address and their server."""
         self._counts: collections.Counter[str] = collections.Counter()
+        self._ids = connection_ids.Reservations()
 
     async def run(self) -> None:
         """Serves until cancelled. Raises EngineError if a port is in use."""
@@ -227,24 +259,22 @@ class Endpoint:
 
     async def _forward_to(self, client: _ProxySocket, kind: EndpointKind, server: str, address: Address) -> bool:
         """Forwards data between `client` and `server` until one closes. Returns False if `server` is unreachable."""
-
-        def join(upstream: _ProxySocket) -> None:
-            source = upstream.transport.get_extra_info("sockname")[0]
-            if kind != "binlog" and proxy_protocol.is_trusted(source, self._routes.get_proxy_networks(server)):
-                upstream.transport.write(proxy_protocol.build_header(peer, own_address))
-                client.login_filter = proxy_protocol.LoginFilter()
-            client.join(upstream)
-
-        peer, own_address = map(client.transport.get_extra_info, ("peername", "sockname"))
-        if peer is None or own_address is None:
-            return True  # the client has gone
+        clock = self._process.clock
         self._counts[server] += 1
         try:
-            async with asyncio.timeout(CONNECT_S):
-                transport = await _connect(address, join)
-            self._clients[kind, server].add(client)
-            with contextlib.closing(transport):
-                await asyncio.shield(client.closed)
+            while not client.closed.done():
+                async with asyncio.timeout(CONNECT_S):
+                    upstream = await _connect(address)
+                with contextlib.closing(upstream.transport):
+                    await self._wait_for_greeting(client, upstream, kind, server)
+                    if not upstream.greeted.done():
+                        return client.closed.done()
+                    connection_id = None if kind == "binlog" else connection_ids.parse_greeting(upstream.greeting)
+                    if self._ids.is_reserved(connection_id, clock.monotonic()):
+                        continue  # the server's next connection has a higher id
+                    with self._ids.reserve(connection_id, clock.monotonic):
+                        self._join(client, upstream, kind, server)
+                        await asyncio.shield(client.closed)
         except OSError:
             return False
         finally:
@@ -252,8 +282,32 @@ class Endpoint:
             self._clients[kind, server].discard(client)
         return True
 
+    async def _wait_for_greeting(
+        self, client: _ProxySocket, upstream: _ServerSocket, kind: EndpointKind, server: str
+    ) -> None:
+        """Also returns if a side closes, or if `server` is replaced. The kernel accepts connections for a hung MariaDB."""
+        outcomes = (upstream.greeted, upstream.closed, client.closed)
+        while True:
+            done, _ = await asyncio.wait(outcomes, timeout=RETRY_S, return_when=asyncio.FIRST_COMPLETED)
+            if done or self._routes.should_close(kind, server):
+                return
 
-async def _connect(address: Address, on_connected: Callable[[_ProxySocket], None]) -> asyncio.Transport:
+    def _join(self, client: _ProxySocket, upstream: _ServerSocket, kind: EndpointKind, server: str) -> None:
+        peer, own_address = map(client.transport.get_extra_info, ("peername", "sockname"))
+        source = upstream.transport.get_extra_info("sockname")
+        if peer is None or own_address is None:
+            client.transport.abort()  # the client has gone
+            return
+        networks = self._routes.get_proxy_networks(server)
+        is_open = not upstream.transport.is_closing()
+        if kind != "binlog" and is_open and proxy_protocol.is_trusted(source[0], networks):
+            upstream.transport.write(proxy_protocol.build_header(peer, own_address))
+            client.login_filter = proxy_protocol.LoginFilter()
+        upstream.join(client)
+        self._clients[kind, server].add(client)
+
+
+async def _connect(address: Address) -> _ServerSocket:
     """Connects to a server; to one on this machine from the address that it trusts. Raises OSError."""
     loop, (host, port) = asyncio.get_running_loop(), address
     try:
@@ -261,8 +315,8 @@ async def _connect(address: Address, on_connected: Callable[[_ProxySocket], None
     except ValueError:
         host = str((await loop.getaddrinfo(host, port, family=socket.AF_INET))[0][4][0])  # as in `engine.listen`
     source = proxy_protocol.choose_source(host)
-    transport, _ = await loop.create_connection(lambda: _ProxySocket(on_connected), host, port, local_addr=source)
-    return transport
+    _, upstream = await loop.create_connection(_ServerSocket, host, port, local_addr=source)
+    return upstream
 
 
 def _reject(client: _ProxySocket, message: str) -> None:
