@@ -68,6 +68,8 @@ OPTIONS = (
     # MariaDB's default without NO_ENGINE_SUBSTITUTION: a table of another engine becomes InnoDB's, with a warning.
     "--sql-mode=STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_AUTO_CREATE_USER",
     *("--skip-name-resolve", "--max-connections=1000", "--max-allowed-packet=64M"),
+    # A client whose machine has vanished loses its connection, and so its locks, after two minutes.
+    *("--tcp-keepalive-time=60", "--tcp-keepalive-interval=10", "--tcp-keepalive-probes=6"),
     "--loose-slave-connections-needed-for-purge=0",  # else 11.4 and newer never delete the binlog of a replica
 )
 _LOCAL_ERRORS = frozenset((0, 1021, 1037, 1038, 1041, 1053, 1205, 1213, 1317, 1594, 1595, 1927))
@@ -303,7 +305,8 @@ class Engine:
         with open_memory_file(login.encode()) as options, _open_directory(source.data) as directory:
             defaults = f"--defaults-file={platform.get_descriptor_path(options)}"
             address = f"--socket={platform.get_descriptor_path(directory) / SOCKET}"
-            for arguments in ([defaults, "--backup", address], [f"--defaults-file={data}/backup-my.cnf", "--prepare"]):
+            backup = [defaults, "--backup", address, "--log-copy-interval=100"]  # in ms; the redo log is small
+            for arguments in (backup, [f"--defaults-file={data}/backup-my.cnf", "--prepare"]):
                 await self._spawn([program, *arguments, target], [source._key_file, options, directory])
                 assert self._process is not None
                 if await self._process.wait():

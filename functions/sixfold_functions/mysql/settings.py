@@ -71,6 +71,8 @@ _PERFORMANCE_SCHEMA_OPTIONS = (
     *("--loose-performance-schema-max-statement-stack=1", "--loose-performance-schema-max-memory-classes=0"),
 )
 """Keeps little more than the statement digests. The default tables take 140 MB on each server."""
+_REDO_LOG_MB_MIN, _REDO_LOG_MB_MAX = 32, 96
+"""The size of the redo log limits the time of a crash recovery. With a large buffer pool, a small log costs more writes."""
 _ALIASES = {"transaction_isolation": "tx_isolation"}
 _REASONS = {
     "the durability of commits and the replicas depend on it": (
@@ -172,7 +174,9 @@ def _format_literal(value: str) -> str:
 def build_options(database: DatabaseDefined) -> list[str]:
     """Returns the options for each MariaDB that opens the files of `database`, also for a check of its backup."""
     options = [f"--loose-{name}={database.settings.get(name, default)}" for name, default in STATIC.items()]
-    return [f"--innodb-buffer-pool-size={database.buffer_pool_mb}M", *_PERFORMANCE_SCHEMA_OPTIONS, *options]
+    redo_log_mb = min(max(database.buffer_pool_mb // 8, _REDO_LOG_MB_MIN), _REDO_LOG_MB_MAX)
+    sizes = (f"--innodb-buffer-pool-size={database.buffer_pool_mb}M", f"--innodb-log-file-size={redo_log_mb}M")
+    return [*sizes, *_PERFORMANCE_SCHEMA_OPTIONS, *options]
 
 
 async def read_values(connection: protocol.Connection) -> dict[str, str]:

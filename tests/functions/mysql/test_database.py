@@ -114,6 +114,26 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
             read.execute(f"DELETE FROM {table}")
 
 
+def test_kill_on_another_server_reaches_no_client(shop: Database) -> None:
+    shop.wait_until_synced()
+    with contextlib.ExitStack() as stack:
+        writers, readers = list[Any](), list[Any]()
+        # Both servers count through the same ids.
+        while len(writers) < 3 or len(readers) < 3:
+            writer_id, reader_id = (side[-1].thread_id() if side else 0 for side in (writers, readers))
+            side, port = (writers, 0) if writer_id <= reader_id else (readers, 1)
+            side.append(stack.enter_context(shop.connect(port=shop.access["port"] + port)))
+        for writer in writers:
+            with pytest.raises(pymysql.MySQLError, match=r"Unknown thread id|not owner"):
+                readers[0].cursor().execute(f"KILL {writer.thread_id()}")
+        writers[0].cursor().execute(f"KILL {writers[1].thread_id()}")
+
+
+def test_servers_limit_the_time_of_a_vanished_client_and_of_crash_recovery(shop: Database) -> None:
+    assert shop.run("SELECT @@innodb_log_file_size") == [(32 << 20,)]
+    assert shop.run("SELECT @@tcp_keepalive_time + @@tcp_keepalive_interval * @@tcp_keepalive_probes") == [(120,)]
+
+
 def test_the_commands_of_the_documentation_work(shop: Database) -> None:
     script = "".join(block.text for block in Page(ROOT / "docs/services/mysql.md").blocks if block.kind == "bash")
     shop.wait_until_synced()
