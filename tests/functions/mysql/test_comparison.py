@@ -7,21 +7,25 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import random
 import shutil
 import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from tests.histories import statements as generator
+from tests.histories import variables
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
 from sixfold_functions import debian
+from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.comparison import primary as comparison
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.election import DIFFERENT, PENDING, VERIFIED
 from sixfold_functions.mysql.engine import Engine
-from sixfold_functions.mysql.errors import ApplyError, DivergedError, PositionError
+from sixfold_functions.mysql.errors import ApplyError, DivergedError, PositionError, SqlError
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
@@ -312,6 +316,68 @@ async def test_replica_stays_verified_after_ddl_that_computes_nothing_and_no_row
     await pair.replica.admin.execute("SET STATEMENT sql_log_bin=0 FOR DELETE FROM shop.copy")
     await pair.compare()
     assert await pair.read_verdict() == VERIFIED, "a comparison of rows would have found the deletion"
+
+
+def draw_ddl(rng: random.Random) -> tuple[list[str], list[str]]:
+    """Returns statements that fill the table `u`, and DDL on it with unusual session variables. Some of them fail."""
+
+    def fill(template: str) -> str:
+        choices = {"column": generator._COLUMNS, "computed": generator._COMPUTED_COLUMNS, "key": generator._KEYS}
+        values = {name: rng.choice(options) for name, options in choices.items()}
+        return template.format(**values, options=rng.choice(generator._OPTIONS), c="c", new="d")
+
+    create = fill("CREATE TABLE u (n INT, v VARCHAR(60), c {column}{key}) {options}")
+    rows = "INSERT INTO u (n, v) VALUES (0, 'größe '), (40, NULL), (NULL, '12.50'), (7, '')"
+    names = rng.sample(sorted(variables.SEMANTIC.keys() - {"innodb_compression_default", "skip_replication"}), 8)
+    settings = [f"SET {name} = {rng.choice(variables.SEMANTIC[name])}" for name in (*names, "sql_mode")]
+    ddl = rng.choice(
+        [
+            *[f"ALTER TABLE u {rng.choice(generator._ALGORITHMS)}{rng.choice(generator._ALTERATIONS)}"] * 6,
+            f"ALTER TABLE u {rng.choice(generator._PARTITION_CHANGES)}",
+            "CREATE TABLE d (n INT, c {column}{key}) {options}",
+            "CREATE TABLE d (e {column}) SELECT * FROM u",
+            rng.choice(["OPTIMIZE TABLE u", "TRUNCATE u", "CREATE TABLE d LIKE u"]),
+        ]
+    )
+    return [create, rows, "DELETE FROM u WHERE n = 7"], [*settings, fill(ddl)]
+
+
+async def read_contents(server: Engine) -> list[object]:
+    contents: list[object] = []
+    for table in await catalog.read_tables(server.admin):
+        rows = f"{table.quoted_name} FOR SYSTEM_TIME ALL" if table.has_history else table.quoted_name
+        checksums = f"SELECT {table.definition_checksum}, {catalog.build_checksum(table.values)} FROM {rows}"
+        contents.append((table.name, await server.admin.values(f"SET STATEMENT {catalog.SESSION} FOR {checksums}")))
+    return sorted(contents, key=repr)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_a_replica_that_is_verified_without_a_comparison_equals_the_primary(pair: Pair) -> None:
+    async def run(statements: list[str]) -> None:
+        with contextlib.closing(await pair.connect()) as session:
+            for statement in statements:
+                with contextlib.suppress(SqlError):
+                    await session.execute(statement)
+
+    verified, wrong = 0, []
+    for seed in range(400):
+        setup, ddl = draw_ddl(random.Random(seed))
+        await run(["DROP TABLE IF EXISTS u, d", *setup])
+        await pair.read_binlog()
+        pair.replica_ddl.mark_compared((await pair.primary.read_gtid()).sequence)
+        await run(ddl)
+        try:
+            verdict = await pair.read_running_verdict()
+        except ApplyError:  # a real replica would be re-created
+            skip = f"SET GLOBAL gtid_slave_pos='{await pair.primary.read_gtid()}'"
+            await pair.replica.admin.execute("STOP SLAVE", skip, "START SLAVE")
+            continue
+        if verdict == VERIFIED:
+            verified += 1
+            if await read_contents(pair.primary) != await read_contents(pair.replica):
+                wrong.append((setup, ddl))
+    assert (wrong, verified > 200) == ([], True)
 
 
 @pytest.mark.parametrize(("default", "expected"), [("(id + 1)", VERIFIED), ("UUID()", DIFFERENT)])
