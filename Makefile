@@ -7,7 +7,6 @@ PROCESSES ?= 3
 # After a crash of a process, xdist would run its test again, and CI may not repeat a test of data.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 SEEDS ?= 500
-BATCH ?= 5
 STEPS ?= 60
 ROUNDS ?=
 FIRST ?= 0
@@ -173,8 +172,9 @@ simulate-failover: ## Run failovers of a MySQL database with seeded faults (SEED
 	$(MAKE) simulate-worker MODEL=failover
 
 mysql-histories: SEEDS = 40
-mysql-histories: $(TEST_STAMP) ## Run random SQL with failovers on a real database, and compare all its copies (SEEDS=40 FIRST=0 BATCH=5)
-	$(BIN)/python -m tests.histories --seeds $(SEEDS) --first $(FIRST) --batch $(BATCH)
+mysql-histories: KIND = ddl
+mysql-histories: $(TEST_STAMP) ## Run random SQL with failovers on a real database, and compare all its copies (KIND=ddl or dml, SEEDS=40 FIRST=0)
+	$(BIN)/python -m tests.histories --kind $(KIND) --seeds $(SEEDS) --first $(FIRST) $(if $(BATCH),--batch $(BATCH))
 
 delivery-histories: SEEDS = 10
 delivery-histories: $(TEST_STAMP) ## Compare Git, pipelines and deployments of a real system with a model (SEEDS=10 FIRST=0 STEPS=60)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
+from collections.abc import Iterable
 from typing import Any
 
 import pymysql
@@ -45,18 +46,25 @@ def query(connection: pymysql.Connection[Any], statement: str) -> Rows:
         return tuple(cursor.fetchall())
 
 
-def read(connection: pymysql.Connection[Any], schema: str) -> Contents:
-    """Reads definitions, rows, the rows of each partition and index, and the results of searches and views."""
+def read(connection: pymysql.Connection[Any], schema: str, earlier: Iterable[str] = ()) -> Contents:
+    """Reads definitions, rows, the rows of each partition and index, and the results of searches and views.
+
+    Without DDL, the queries stay the same. Then pass `earlier` contents, to save the time for finding them.
+    """
     connection.select_db(schema)
-    statements = list(_DEFINITIONS)
-    for table, kind in query(connection, "SHOW FULL TABLES"):
-        statements += [f"SELECT * FROM {table}"] if kind == "VIEW" else _list_queries(connection, table, kind)
+    statements = [statement for statement in earlier if statement != "XA RECOVER"]
+    if not statements:
+        statements += _DEFINITIONS
+        for table, kind in query(connection, "SHOW FULL TABLES"):
+            statements += [f"SELECT * FROM {table}"] if kind == "VIEW" else _list_queries(connection, table, kind)
     contents = {statement: _read_rows(connection, statement) for statement in statements}
     prepared = [repr(row) for row in query(connection, "XA RECOVER")]
     return {**contents, "XA RECOVER": sorted(row for row in prepared if f"{schema}-" in row)}
 
 
 def _list_queries(connection: pymysql.Connection[Any], table: str, kind: str) -> list[str]:
+    if kind == "SEQUENCE":  # a promotion changes its next value
+        return [f"SHOW CREATE SEQUENCE {table}"]
     where = f"WHERE table_schema = DATABASE() AND table_name = '{table}'"
     # `*` leaves out invisible columns.
     columns = [

@@ -8,6 +8,7 @@ import random
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 import pymysql
 from tests.functions.mysql import databases
@@ -45,8 +46,8 @@ class Runner:
         self._database = database
         self._clock = clock
         with database.connect() as connection:
-            self._settable = variables.list_settable(connection)
-        if unknown := sorted(self._settable - variables.CLASSIFIED):
+            self.settable = variables.list_settable(connection)
+        if unknown := sorted(self.settable - variables.CLASSIFIED):
             raise HistoryError(f"expected each session variable in tests/histories/variables.py; add {unknown}")
 
     def create(self, seed: int) -> History:
@@ -60,35 +61,36 @@ class Runner:
         rng, sessions = random.Random(history.seed), history.sessions
         failovers = failovers or rng.sample([SWITCHOVER, rng.choice([KILL_MARIADB, KILL_PROCESS])], 2)
         positions = sorted(rng.sample(range(count // 4, count), len(failovers)))
-        generator = statements.Generator(history.seed, sessions, self._settable)
+        generator = statements.Generator(history.seed, sessions, self.settable)
         with contextlib.closing(sessions):
             generator.create_objects()
             for position, failover in zip(positions, failovers, strict=True):
                 while sessions.succeeded < position:
                     generator.step()
                 generator.prepare_failover()
-                before = self._read(self._database, sessions.schema)
+                before = self.read(self._database, sessions.schema)
                 sessions.transcript.append(f"-- {failover}")
-                self._fail_over(failover)
-                _check_equal(f"the primary after the {failover}", before, self._read(self._database, sessions.schema))
+                self.fail_over(failover)
+                _check_equal(f"the primary after the {failover}", before, self.read(self._database, sessions.schema))
                 generator.recover()
             while sessions.succeeded < count:
                 generator.step()
             generator.end_transactions()
-        history.contents = self._read(self._database, sessions.schema)
-        self._wait_for("each replica returns what the primary does", lambda: self._compare_replicas(history))
+        history.contents = self.read(self._database, sessions.schema)
+        self.wait_for("each replica returns what the primary does", lambda: self._compare_replicas(history))
 
     def check_backup(self, histories: Sequence[History]) -> None:
         """Checks a clone. Then drops the schemas of `histories`, and checks a restore to the time before that."""
-        with self._copy("clone") as clone:
+        with self.copy("clone") as clone:
             self._check_copy("the clone", clone, histories)
         before_drop = clocks.format_ms(clocks.now_ms(self._clock))
         self._database.run(*(f"DROP DATABASE {history.sessions.schema}" for history in histories))
-        with self._copy("restore", "--to", before_drop) as restored:
+        with self.copy("restore", "--to", before_drop) as restored:
             self._check_copy("the restored database", restored, histories)
 
     @contextlib.contextmanager
-    def _copy(self, verb: str, *args: str) -> Iterator[Database]:
+    def copy(self, verb: str, *args: str) -> Iterator[Database]:
+        """Yields the database that the command `verb` makes from this one."""
         sixfold = self._database.sixfold
         options = ("--from", self._database.name, "--replicas", "0", "--port", databases.free_port(), *args)
         yield Database(sixfold, sixfold.json("mysql", verb, "copy", *options))
@@ -96,15 +98,15 @@ class Runner:
 
     def _check_copy(self, name: str, copy: Database, histories: Sequence[History]) -> None:
         for history in histories:
-            _check_equal(f"seed {history.seed} in {name}", history.contents, self._read(copy, history.sessions.schema))
+            _check_equal(f"seed {history.seed} in {name}", history.contents, self.read(copy, history.sessions.schema))
 
     @staticmethod
-    def _read(database: Database, schema: str, port: int = 0) -> Contents:
+    def read(database: Database, schema: str, port: int = 0) -> Contents:
         # Values stay in the server's text, so that the driver rounds and rejects nothing.
         with database.connect(port=port, conv={}) as connection:
             return contents.read(connection, schema)
 
-    def _fail_over(self, failover: str) -> None:
+    def fail_over(self, failover: str) -> None:
         """Does not wait for the replica first. It may be behind, differ, or be re-created at this moment."""
         database = self._database
         primary = next(server for server in database.servers().values() if server["role"] == "primary")
@@ -114,33 +116,38 @@ class Runner:
             os.kill(primary["pid"], signal.SIGKILL)
         else:
             database.signal(f"mysql.server.{database.name}.{primary['server']}")
+        self.wait_for_successor(primary, failover)
+
+    def wait_for_successor(self, primary: dict[str, Any], failover: str) -> None:
+        """Waits until a server accepts statements in place of the one whose report is `primary`."""
+        database = self._database
 
         def check_successor() -> str:
             servers = database.servers().values()
             if not any(server["role"] == "primary" and server["epoch"] > primary["epoch"] for server in servers):
-                return self._describe_servers()
+                return self.describe_servers()
             database.run("DO 0")
             return ""
 
-        self._wait_for(f"a new primary after the {failover}", check_successor)
+        self.wait_for(f"a new primary after the {failover}", check_successor)
 
     def _compare_replicas(self, history: History) -> str:
         servers = self._database.servers().values()
         if sorted(server["role"] for server in servers) != ["primary", *["replica"] * (len(servers) - 1)]:
-            return self._describe_servers()
+            return self.describe_servers()
         for server in servers:
-            actual = self._read(self._database, history.sessions.schema, server["port"])
+            actual = self.read(self._database, history.sessions.schema, server["port"])
             if difference := contents.describe_difference(history.contents, actual):
-                return f"{self._describe_servers()}\nserver {server['server']} differs:\n{difference}"
+                return f"{self.describe_servers()}\nserver {server['server']} differs:\n{difference}"
         return ""
 
-    def _describe_servers(self) -> str:
+    def describe_servers(self) -> str:
         return "; ".join(
             f"{name} is {server['role']} at {server['gtid']} {server['message']}".strip()
             for name, server in self._database.servers().items()
         )
 
-    def _wait_for(self, expectation: str, find_problem: Callable[[], str]) -> None:
+    def wait_for(self, expectation: str, find_problem: Callable[[], str]) -> None:
         """Waits until `find_problem` returns an empty text."""
         problem = ""
 
@@ -149,7 +156,7 @@ class Runner:
             try:
                 problem = find_problem()
             except pymysql.MySQLError as error:
-                problem = f"{error}; {self._describe_servers()}"
+                problem = f"{error}; {self.describe_servers()}"
             return not problem
 
         try:

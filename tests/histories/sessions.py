@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import concurrent.futures
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pymysql
 from tests.histories import contents
+from tests.support.waiting import eventually_sync
 
 NAMES = "ABC"
+NO_TLS: dict[str, Any] = {"ssl_disabled": True}
+"""With TLS, the driver loads the machine's certificates for each connection, which is half the time of a history."""
 
 
 class Sessions:
@@ -20,6 +25,8 @@ class Sessions:
         self.succeeded = 0
         """The number of statements without an error."""
         self.failed = 0
+        self.lock_wait_s = 30
+        """How long the statements of new sessions wait for the lock of a table."""
         self._connect = connect
         self._connections: dict[str, pymysql.Connection[Any]] = {}
 
@@ -59,7 +66,33 @@ class Sessions:
         if session not in self._connections:
             # Results stay bytes, because a session may choose any character set. No other session can release a row
             # while this one waits for it.
-            limits = "SET innodb_lock_wait_timeout = 0, lock_wait_timeout = 30"
-            self._connections[session] = self._connect(use_unicode=False, conv={}, init_command=limits)
+            limits = f"SET innodb_lock_wait_timeout = 0, lock_wait_timeout = {self.lock_wait_s}"
+            self._connections[session] = self._connect(use_unicode=False, conv={}, init_command=limits, **NO_TLS)
             self._connections[session].select_db(self.schema)
         return self._connections[session]
+
+
+@contextlib.contextmanager
+def run_slowly(
+    connect: Callable[..., pymysql.Connection[Any]], schema: str, sequence: str, count: int
+) -> Iterator[None]:
+    """Runs a statement that takes `count` values of `sequence`, and ends only with the `with` block or its server."""
+    with (
+        connect(**NO_TLS) as holder,
+        connect(read_timeout=None, **NO_TLS) as slow,
+        concurrent.futures.ThreadPoolExecutor(1) as pool,
+    ):
+        ((slow_id,),) = contents.query(slow, "SELECT CONNECTION_ID()")
+        lock = f"'slow-{slow_id}'"
+        contents.query(holder, f"DO GET_LOCK({lock}, 0)")
+        waiting = f"SELECT 1 FROM information_schema.processlist WHERE id = {slow_id} AND state = 'User lock'"
+        slow.select_db(schema)
+        statement = f"SELECT NEXTVAL({sequence}), IF(seq = {count}, GET_LOCK({lock}, 3600), 0) FROM seq_1_to_{count}"
+        result = pool.submit(contents.query, slow, statement)
+        try:
+            eventually_sync(lambda: result.done() or contents.query(holder, waiting), "it waits", every_s=0.005)
+            assert not result.done(), result.exception()
+            yield
+        finally:
+            with contextlib.suppress(pymysql.MySQLError):
+                contents.query(holder, f"DO RELEASE_LOCK({lock})")

@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Collection
 
 from tests.histories import variables
+from tests.histories.ledger import CHECKS_OFF, Ledger
 from tests.histories.sessions import NAMES, Sessions
 
 TABLES = ("t0", "t1", "t2", "t3")
@@ -157,6 +158,36 @@ _DML = (
     "SAVEPOINT a; INSERT INTO {t} (n, v) VALUES ({number}, {text}); ROLLBACK TO a",
     *("SAVEPOINT b", "ROLLBACK TO b"),
 )
+_FAILING_DML = (
+    "INSERT INTO {t} (n, v) VALUES ({digits}, {word}), ({digits}, {word})",
+    "INSERT IGNORE INTO {t} (n, v) VALUES ({digits}, {word}), ({digits}, {word}), (99, REPEAT('long', 99))",
+    "INSERT INTO {t} (n, v) SELECT seq, IF(seq < 4, {word}, (SELECT seq FROM seq_1_to_2)) FROM seq_1_to_5",
+    "UPDATE {t} SET n = IF(n < {digits}, n + 1, (SELECT seq FROM seq_1_to_2)) ORDER BY n",
+    "DELETE FROM {t} WHERE IF(n < {digits}, 1, (SELECT seq FROM seq_1_to_2)) ORDER BY n",
+    *("DELETE IGNORE FROM {t} WHERE n < {digits}", "DELETE FROM {t}"),
+    "REPLACE INTO {t} (n, v) SELECT seq % 3, {text} FROM seq_1_to_5",
+)
+"""Most of them can fail, or skip a row, after they have changed other rows."""
+_SIDE_EFFECTS = (
+    *[template for template in _DDL if template.startswith(("CREATE TRIGGER", "CREATE OR REPLACE FUNCTION"))],
+    *[template for template in _DDL if template.startswith("CREATE OR REPLACE PROCEDURE") or "{cascade}" in template],
+    "CREATE INDEX {new} ON {other} (n); ALTER TABLE {t} ADD FOREIGN KEY (n) REFERENCES {other} (n) ON DELETE CASCADE",
+    "CREATE TRIGGER {new} AFTER INSERT ON {t} FOR EACH ROW INSERT IGNORE INTO {other} (n, v) VALUES (NEW.n, {text})",
+    "CREATE TRIGGER {new} AFTER DELETE ON {t} FOR EACH ROW DO IF(OLD.n < {digits}, 0, (SELECT seq FROM seq_1_to_2))",
+    *(
+        "ALTER TABLE {t} ADD SYSTEM VERSIONING",
+        "ALTER TABLE {t} ADD UNIQUE (n)",
+        "ALTER TABLE {t} ADD {new} {computed}",
+    ),
+)
+"""DDL after which a statement changes more than it names, or fails more often."""
+_CASCADES_INTO_VERSIONED = (
+    "SELECT table_name, constraint_name FROM information_schema.referential_constraints "
+    "WHERE constraint_schema = DATABASE() AND delete_rule != 'RESTRICT' AND table_name IN (SELECT table_name "
+    "FROM information_schema.tables WHERE table_schema = DATABASE() AND table_type = 'SYSTEM VERSIONED')"
+)
+"""As the docs say, each server gives the history rows of such cascades its own time."""
+_LEDGER_SETTINGS = ("unique_checks = 0", "foreign_key_checks = 0", "sql_mode = ''", "auto_increment_increment = 3")
 
 
 class Generator:
@@ -188,7 +219,12 @@ class Generator:
         self._steps += 1
         # Random values can make a statement fail in only some runs. That must not change the later draws.
         self._rng = random.Random(f"{self._seed}.{self._steps}")
-        weights: dict[Callable[[str], None], int] = {
+        weights = self._weigh_actions()
+        (action,) = self._rng.choices(list(weights), list(weights.values()))
+        action(self._rng.choice(NAMES))
+
+    def _weigh_actions(self) -> dict[Callable[[str], None], int]:
+        return {
             self._change_rows: 30,
             self._interleave: 4,
             self._control_transaction: 14,
@@ -197,8 +233,6 @@ class Generator:
             self._run_dependent_ddl: 4,
             self._set_variables: 10,
         }
-        (action,) = self._rng.choices(list(weights), list(weights.values()))
-        action(self._rng.choice(NAMES))
 
     def end_transactions(self) -> None:
         """Commits or rolls back the transactions of all sessions."""
@@ -223,9 +257,9 @@ class Generator:
 
     def _run(self, session: str, template: str) -> None:
         choose = self._rng.choice
-        tables = [name for name, _ in self._sessions.inspect("SHOW FULL TABLES") if name in TABLES]
+        tables = [name for name, _ in self._inspect("SHOW FULL TABLES") if name in TABLES]
         table = choose(tables or TABLES)
-        columns = self._sessions.inspect(
+        columns = self._inspect(
             "SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE() "
             f"AND table_name = '{table}' AND column_name NOT IN ('n', 'v') ORDER BY 1"
         )
@@ -253,6 +287,10 @@ class Generator:
             is_altered = self._sessions.run(session, statement.strip()) and "ALTER" in statement
             if is_altered and (was_at_risk or self._has_fulltext_and_virtual_column(table)):
                 self._sessions.run(session, f"ALTER TABLE {table} FORCE")
+
+    def _inspect(self, statement: str) -> list[tuple[str, ...]]:
+        """Runs a query about definitions."""
+        return self._sessions.inspect(statement)
 
     def _has_fulltext_and_virtual_column(self, table: str) -> bool:
         """After an ALTER of such a table, even a single MariaDB may miss a row in searches. The docs say to rebuild it."""
@@ -337,3 +375,74 @@ class Generator:
             names = self._rng.sample([name for name in table if name in self._settable], count)
             assignments = [f"{name} = {self._rng.choice(table[name])}" for name in names]
             self._sessions.run(session, f"SET {', '.join(assignments)}")
+
+
+class DmlGenerator(Generator):
+    """Runs DDL only in `create_objects`, so that no comparison of the service repairs what later statements cause."""
+
+    def __init__(self, seed: int, sessions: Sessions, settable: Collection[str], ledger: Ledger) -> None:
+        super().__init__(seed, sessions, set(settable) - {"unique_checks"})  # see `load`
+        self._ledger = ledger
+        self._definitions: dict[str, list[tuple[str, ...]]] | None = None
+        """The results of `_inspect`, once they cannot change any more."""
+
+    def create_objects(self) -> None:
+        """Creates empty tables, with triggers, foreign keys and routines."""
+        self._run("A", "CREATE SEQUENCE s; CREATE FUNCTION f(x INT) RETURNS INT RETURN x * RAND()")
+        self._run("A", "CREATE PROCEDURE p(x INT) DO f(x); CREATE TABLE branches (id SERIAL)")
+        options = [option for option in _OPTIONS if not option.endswith("AUTO")]  # adding a partition is DDL
+        for table in TABLES:
+            while not self._sessions.inspect(f"SHOW TABLES LIKE '{table}'"):
+                self._steps += 1
+                self._run("A", _CREATE.replace("{other}", table).replace("{options}", self._rng.choice(options)))
+        for template in self._rng.sample(_SIDE_EFFECTS, 5):
+            self._steps += 1
+            self._run("A", template)
+        for table, foreign_key in self._sessions.inspect(_CASCADES_INTO_VERSIONED):
+            self._sessions.run("A", f"ALTER TABLE {table} DROP FOREIGN KEY `{foreign_key}`")
+        self._ledger.create_objects(self._rng)
+        self._definitions = {}
+
+    def load(self) -> bool:
+        """Sometimes fills an empty table with the settings of a dump, with which InnoDB may undo more than it logs.
+
+        Returns whether it did. Raises MySQLError if the service rejects the commit. That costs a failover, so most seeds
+        do not load.
+        """
+        self._rng = random.Random(f"{self._seed}.load")
+        draw = self._rng.random()
+        if draw < 0.12:
+            self._ledger.run_transaction(self._rng, CHECKS_OFF)
+        elif draw < 0.18:
+            fill = _FILL.replace("{other}", "{t}")
+            self._run("A", f"SET {CHECKS_OFF}; BEGIN; {fill}; {self._rng.choice(_FAILING_DML[:3])}; COMMIT")
+        return draw < 0.18
+
+    def _inspect(self, statement: str) -> list[tuple[str, ...]]:
+        if self._definitions is None:
+            return super()._inspect(statement)
+        if statement not in self._definitions:
+            self._definitions[statement] = super()._inspect(statement)
+        return self._definitions[statement]
+
+    def _weigh_actions(self) -> dict[Callable[[str], None], int]:
+        return {
+            self._change_rows: 30,
+            self._run_failing_dml: 14,
+            self._interleave: 3,
+            self._control_transaction: 14,
+            self._set_variables: 6,
+            self._write_ledger: 5,
+        }
+
+    def _run_failing_dml(self, session: str) -> None:
+        self._run(session, self._rng.choice(_FAILING_DML))
+
+    def _control_transaction(self, session: str) -> None:
+        super()._control_transaction(session)
+        # If a replica must wait for a row of a prepared transaction, it is re-created.
+        if session in self._prepared:
+            self._end_transaction(session)
+
+    def _write_ledger(self, session: str) -> None:
+        self._ledger.run_transaction(self._rng, self._rng.choice(_LEDGER_SETTINGS))

@@ -126,7 +126,8 @@ class BulkInsertGuard:
                 self._tables.add(parse_table_name(event))
             elif kind in _ROW_EVENTS:
                 self._is_unchecked |= event[_ROW_FLAGS_OFFSET] & _CHECKS_OFF == _CHECKS_OFF
-            elif self._is_unchecked and not self._is_ddl and binlog.is_transaction_end(event, standalone=False):
+            elif self._is_unchecked and not self._is_ddl and kind in (binlog.XID, binlog.XA_PREPARE):
+                # Not the reservation of a sequence, which ends with COMMIT. It would count as another loader's commit.
                 commits.append(self._tables)
         return commits
 
@@ -213,12 +214,14 @@ class BulkInsertGuard:
 
     async def _has_other_loader(self, connection_id: int) -> bool:
         """Whether another connection has an open transaction with both checks off."""
-        await self._clock.sleep(_TRANSACTIONS_CACHE_S)
-        rows = await self._connection.query(
+        find_loaders = (
             "SELECT 1 FROM information_schema.innodb_trx WHERE NOT trx_unique_checks AND NOT trx_foreign_key_checks "
             f"AND trx_rows_modified AND trx_mysql_thread_id != {connection_id}"
         )
-        return bool(rows)
+        if await self._connection.query(find_loaders):
+            return True
+        await self._clock.sleep(_TRANSACTIONS_CACHE_S)
+        return bool(await self._connection.query(find_loaders))
 
 
 def parse_transactions(status: str) -> list[Transaction]:

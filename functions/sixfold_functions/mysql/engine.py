@@ -25,7 +25,17 @@ from sixfold import platform
 from sixfold.files import private_files
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions import debian
-from sixfold_functions.mysql import accounts, bootstrap, diagnostics, disk, fulltext, scheduler, settings, versions
+from sixfold_functions.mysql import (
+    accounts,
+    bootstrap,
+    diagnostics,
+    disk,
+    fulltext,
+    scheduler,
+    sequences,
+    settings,
+    versions,
+)
 from sixfold_functions.mysql.accounts import OPERATOR
 from sixfold_functions.mysql.bulk_inserts import BulkInsertGuard
 from sixfold_functions.mysql.comparison.catalog import ER_LOCK_WAIT_TIMEOUT
@@ -638,6 +648,11 @@ class Engine:
         """Commits a transaction which notes that `server` has become the primary."""
         await self.admin.execute(f"INSERT INTO sixfold.promotions SET server={protocol.quote(server)}")
 
+    async def advance_sequences(self) -> None:
+        """Moves each sequence past the values that commits may have. Call it before the first `allow_writes`."""
+        with contextlib.closing(await self.connect()) as connection:
+            await sequences.advance(connection, self.data)
+
     async def read_verification(
         self, server: str = "", ddl: DdlHistory | None = None, *, cached: bool = False
     ) -> Verification:
@@ -673,6 +688,7 @@ class Engine:
 
     async def allow_writes(self) -> None:
         """Lets applications and scheduled events write."""
+        await sequences.discard_saved(self.admin)
         await self.settings.retry(self.admin)
         await self.scheduler.resume(self.admin)
         await self.admin.execute("SET GLOBAL read_only=0")
@@ -695,6 +711,7 @@ class Engine:
                 raise
             return False
         await self.scheduler.save_all(self.admin)
+        await sequences.save(self.admin)
         return True
 
     async def ping(self) -> None:

@@ -351,6 +351,7 @@ class Server:
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
         # which has used the same sequence number sees that it has diverged.
         await engine.commit_promotion(member.name)
+        await engine.advance_sequences()
         await engine.allow_writes()
         self._failures = 0
         member.update(needs_bootstrap=False)

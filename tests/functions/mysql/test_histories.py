@@ -1,10 +1,10 @@
-"""One short generated history, and the table of session variables. `make mysql-histories` runs many (tests/histories)."""
+"""Short generated histories, and the table of session variables. `make mysql-histories` runs many (tests/histories)."""
 
 from __future__ import annotations
 
 import pytest
 from tests.functions.mysql.databases import Database
-from tests.histories import runner, variables
+from tests.histories import batches, runner, variables
 
 from sixfold import clock as clocks
 
@@ -29,3 +29,12 @@ def test_a_history_with_a_failover_leaves_all_servers_equal(shop: Database) -> N
     except AssertionError as error:
         error.add_note("\n".join(history.sessions.transcript))
         raise
+
+
+@pytest.mark.integrity
+def test_histories_without_ddl_leave_the_servers_the_row_events_and_a_restore_equal(shop: Database) -> None:
+    batch = batches.Batch(shop, clocks.SystemClock(), seeds=[12, 14])
+    batch.run([runner.KILL_MARIADB])
+    problems = [history.describe() for history in batch.histories if history.violations] + batch.failures
+    assert not problems, "\n".join(problems)
+    assert batch.replayed_tables >= 10

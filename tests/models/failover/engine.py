@@ -313,6 +313,9 @@ class FakeEngine:
     async def commit_promotion(self, server: str) -> None:
         await self._mariadb.commit(model.PROMOTION, server)
 
+    async def advance_sequences(self) -> None:
+        await self._mariadb.respond()
+
     async def read_verification(self, server: str = "", ddl: object = None, *, cached: bool = False) -> Verification:
         await self._mariadb.respond()
         files = self._mariadb.files
