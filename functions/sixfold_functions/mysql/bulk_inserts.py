@@ -214,14 +214,12 @@ class BulkInsertGuard:
 
     async def _has_other_loader(self, connection_id: int) -> bool:
         """Whether another connection has an open transaction with both checks off."""
-        find_loaders = (
+        await self._clock.sleep(_TRANSACTIONS_CACHE_S)
+        rows = await self._connection.query(
             "SELECT 1 FROM information_schema.innodb_trx WHERE NOT trx_unique_checks AND NOT trx_foreign_key_checks "
             f"AND trx_rows_modified AND trx_mysql_thread_id != {connection_id}"
         )
-        if await self._connection.query(find_loaders):
-            return True
-        await self._clock.sleep(_TRANSACTIONS_CACHE_S)
-        return bool(await self._connection.query(find_loaders))
+        return bool(rows)
 
 
 def parse_transactions(status: str) -> list[Transaction]:

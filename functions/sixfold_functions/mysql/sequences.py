@@ -1,11 +1,10 @@
 """Keeps sequences (`CREATE SEQUENCE`) from giving a value again after a promotion, a restore or a clone.
 
 MariaDB logs a reservation of values when the statement that made it ends, but other sessions use the values at once. So
-the log can lack the reservation of a committed value. A slow statement also logs its reservation after newer ones, which
-sets the sequence back on a replica.
+the log can lack the reservation of a committed value. A new primary therefore skips values.
 
-So a primary that hands over saves the state of each sequence in `sixfold.sequences`. These rows exist only while no
-application can write. A new primary continues from them. Without them, it skips values.
+A primary that hands over saves the position of each sequence in `sixfold.sequences`. These rows exist only while no
+application can write. So a new primary that finds them continues from there, and skips nothing.
 
 AUTO_INCREMENT needs none of this: each server raises its counter when it applies a row.
 """

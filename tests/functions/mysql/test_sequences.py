@@ -56,7 +56,7 @@ def test_no_committed_value_repeats_after_a_promotion_and_a_switchover_skips_non
         shop.run(f"CREATE SEQUENCE `{name}` {case.options}", f"CREATE TABLE `{name}_values` (value {column})")
     shop.wait_until_synced()
 
-    # The slow statement logs its reservation last, which sets the replica's sequence back.
+    # The slow statement logs its reservation after newer ones.
     with run_slowly(shop.connect, "shop", "invoices", 1):
         assert take_values(shop, "invoices", 3) == [2, 3, 4]
     failovers.fail_over(runner.SWITCHOVER)
