@@ -306,6 +306,19 @@ async def test_each_kind_of_difference_is_found(pair: Pair) -> None:
         await pair.reset()
 
 
+async def test_dml_that_is_logged_as_a_statement_is_compared(pair: Pair) -> None:
+    """MariaDB 10.11.19 logs a statement that changes no row but adds a history partition as text, also with `binlog_format=ROW`."""
+    await pair.run(
+        "CREATE TABLE u (c UUID) WITH SYSTEM VERSIONING PARTITION BY SYSTEM_TIME LIMIT 1 AUTO",
+        "INSERT INTO u VALUES (UUID())",
+    )
+    await pair.compare()
+    await pair.run("SET @x = 1", "UPDATE u SET c = UUID()", "UPDATE u SET c = UUID() WHERE @x IS NULL")
+    assert await pair.read_running_verdict() == PENDING
+    await pair.compare()
+    assert await pair.read_verdict() == DIFFERENT
+
+
 async def test_replica_stays_verified_after_ddl_that_computes_nothing_and_no_row_is_read(pair: Pair) -> None:
     for statement in COMPUTES_NOTHING:
         await pair.run(statement)

@@ -145,7 +145,7 @@ class Table(NamedTuple):
         """Whether statements with `risk` can have given this table another result on another server."""
         if risk == Risk.NONE:
             return False
-        if risk >= Risk.DEFINES or self.has_history or self.has_fulltext_index or self.has_vector_index:
+        if risk >= Risk.UNSAFE or self.has_history or self.has_fulltext_index or self.has_vector_index:
             return True
         return has_rows and (risk == Risk.COMPUTES or self.has_stored_column)
 

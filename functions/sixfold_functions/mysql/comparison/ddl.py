@@ -2,6 +2,9 @@
 
 A statement is a risk unless it is known to have the same result on every server. The log has a statement's time, time
 zone and SQL mode, but no user variables, no random numbers, and few other session variables.
+
+DML counts too if it is logged as text. MariaDB 10.11.19 does that despite `binlog_format=ROW` for a statement that changes
+no row but adds a history partition, and for tables that are versioned by transaction id.
 """
 
 from __future__ import annotations
@@ -18,6 +21,12 @@ from sixfold_functions.mysql.rows.tables import Name
 STATEMENTS_MAX = 10_000
 """A history with more statements replaces them by one that is unknown."""
 
+_CHANGES_NO_TABLE = re.compile(
+    rb"(SAVEPOINT|ROLLBACK|COMMIT|XA)\b|(INSERT INTO|REPLACE INTO|UPDATE|DELETE FROM) sixfold\.", re.IGNORECASE
+)
+"""Statements within transactions that need no parsing: MariaDB's own, and those of the comparison."""
+_DML_TABLES = re.compile(r".*?(?=\b(SET|WHERE|VALUES?|SELECT) |$)")
+"""The start of a DML statement, which names the tables that it changes."""
 _KEEPS_TABLES = re.compile(
     r"(CREATE|ALTER|DROP) (OR REPLACE )?(ALGORITHM \S+ )?(DEFINER \S+ (@ \S+ )?)?(SQL SECURITY \S+ )?(AGGREGATE )?"
     r"(VIEW|TRIGGER|PROCEDURE|FUNCTION|PACKAGE|EVENT|SEQUENCE|DATABASE|SCHEMA|USER|ROLE) "
@@ -46,8 +55,8 @@ class Risk(enum.IntEnum):
     """It copies the values, but makes generated columns, history and search indexes by the session's settings."""
     COMPUTES = enum.auto()
     """It computes or converts values of the existing rows."""
-    DEFINES = enum.auto()
-    """Even the table's definition depends on the session."""
+    UNSAFE = enum.auto()
+    """Even a table that is empty now can differ: its definition depends on the session, or DML has run as text."""
     UNKNOWN = enum.auto()
     """It can change any table."""
 
@@ -78,14 +87,21 @@ class DdlHistory:
         self.is_complete = False
         """Whether all DDL up to `start` is known to be compared."""
         self.statements: list[Ddl] = []
-        self._open_sequence = 0
+        self._open_sequence, self._is_ddl_open = 0, False
 
     def add(self, event: bytes) -> None:
         """Adds the next event of the binlog. Transactions may come again."""
         kind = event[4]
         if kind == binlog.GTID:
-            self._open_sequence = binlog.parse_gtid_event(event).sequence if binlog.is_ddl(event) else 0
-        elif self._open_sequence and kind in statements.EVENTS:
+            self._open_sequence = binlog.parse_gtid_event(event).sequence
+            self._is_ddl_open = binlog.is_ddl(event)
+        elif kind in statements.EVENTS:
+            if (
+                kind == binlog.QUERY
+                and not self._is_ddl_open
+                and _CHANGES_NO_TABLE.match(binlog.parse_statement(event))
+            ):
+                return
             if len(self.statements) >= STATEMENTS_MAX:
                 last = max(ddl.sequence for ddl in self.statements)
                 self.statements = [Ddl(self.statements[0].sequence, Risk.UNKNOWN), Ddl(last, Risk.UNKNOWN)]
@@ -123,13 +139,13 @@ def _to_lower_case(name: Name) -> Name:
 
 
 def classify(statement: Statement) -> tuple[Risk, list[Name]]:
-    """Returns the risk of a DDL statement, and the tables that have it."""
+    """Returns the risk of a statement, and the tables that have it."""
     tokens = statement.tokenize()
     risk, names = _classify_tokens(statement, tokens)
     if not statement.is_understood:
         return Risk.UNKNOWN, []
     if any(_DEPENDS_ON_OLD_MODE.fullmatch(token.strip("`'\"")) for token in tokens):
-        risk = max(risk, Risk.DEFINES) if names else Risk.UNKNOWN
+        risk = max(risk, Risk.UNSAFE) if names else Risk.UNKNOWN
     return risk, names
 
 
@@ -150,12 +166,14 @@ def _classify_tokens(statement: Statement, tokens: list[str]) -> tuple[Risk, lis
             source, _ = statement.read_name(skip(rest, like))
             return Risk.REBUILDS, [name, source]
         if statement.has_dialect:
-            return Risk.DEFINES, [name]
+            return Risk.UNSAFE, [name]
         return Risk.COMPUTES if " SELECT " in words else Risk.REBUILDS, [name]  # or row events follow
     if verb := statements.ALTERS.match(words):
         name, clauses = statement.read_alter(skip(tokens, verb))
         keeps_values = "IGNORE" not in verb[0] and all(_KEEPS_VALUES.fullmatch(to_words(clause)) for clause in clauses)
         return Risk.REBUILDS if keeps_values else Risk.COMPUTES, [name, *_list_targets(statement, clauses)]
+    if statement.is_dml() and (start := _DML_TABLES.match(words)):
+        return Risk.UNSAFE, _list_tables(statement, tokens[1 : start[0].count(" ")])
     return Risk.UNKNOWN, []
 
 

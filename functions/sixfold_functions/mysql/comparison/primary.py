@@ -277,7 +277,7 @@ class Comparer:
     ) -> bool:
         if self._clock.monotonic() >= deadline_s:
             return False
-        if change.risk == Risk.DEFINES and table.values:
+        if change.risk == Risk.UNSAFE and table.values:
             await _compare_definition(session, table, change.first - 1)
         return await self._compare_table(session, table, change.first - 1, triggers, deadline_s)
 
