@@ -144,7 +144,7 @@ bench-git: $(STAMP) ## Measure pushes, merges and builds against Gitea, pushes t
 bench-retention: $(STAMP) ## Check that artifacts stop growing: 200 executions of 5 MB with a retention of ten (10 minutes)
 	$(BIN)/python -m bench.git.retention
 
-bench-mysql: $(STAMP) ## Measure MySQL against semi-synchronous MariaDB and Galera, crashes, restores and clients (45 minutes; ONLY=crashes,… BUS=kafka ROUNDS=20)
+bench-mysql: $(STAMP) ## Measure MySQL against semi-synchronous MariaDB and Galera, crashes, overload, restores and clients (an hour; ONLY=crashes,… BUS=kafka ROUNDS=20)
 	$(BIN)/python -m bench.mysql --bus $(BUS) --only='$(ONLY)' $(if $(ROUNDS),--rounds $(ROUNDS))
 
 bench-foreign-topics: $(STAMP) ## Measure the bytes that an idle function reads on Kafka with 30 and with 1,000 foreign topics (7 minutes)
