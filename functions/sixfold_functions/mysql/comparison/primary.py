@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import math
@@ -143,12 +144,13 @@ class Comparer:
             ):
                 self._signatures = {table.quoted_name: table.signature for table in await catalog.read_tables(session)}
                 self._ddl.mark_compared(sequence)
-        self._save(self._good)
+        await self._save(self._good)
 
-    def _save(self, sequence: int) -> None:
+    async def _save(self, sequence: int) -> None:
         started_s = self._clock.monotonic()
+        content = msgspec.json.encode(Checkpoint(sequence, self._signatures))
         try:
-            private_files.replace(self._path, msgspec.json.encode(Checkpoint(sequence, self._signatures)))
+            await asyncio.to_thread(private_files.replace, self._path, content)  # a disk that hangs must be reported
         finally:
             self._save_at_s = started_s + max(CHECKPOINT_S, 100 * (self._clock.monotonic() - started_s))
         self._saved_sequence = sequence
@@ -191,7 +193,7 @@ class Comparer:
             triggers.report(compared_sequence=self._good)
             if self._good > self._saved_sequence and (first_ddl or self._clock.monotonic() >= self._save_at_s):
                 with contextlib.suppress(private_files.PrivateFileError, OSError):  # the disk's probe reports it
-                    self._save(self._good)
+                    await self._save(self._good)
 
     async def _compare_all(
         self, session: protocol.Connection, triggers: Triggers, *, is_requested: bool
@@ -337,7 +339,7 @@ class Comparer:
             await self._compare_definitions(session)
             await self._log_progress(session, sequence)
         self._signatures = {table.quoted_name: table.signature for table in tables}
-        self._save(sequence)
+        await self._save(sequence)
         return None
 
     async def _compare_definitions(self, session: protocol.Connection) -> None:
