@@ -90,9 +90,9 @@ def skip_values(sequence: Sequence) -> Position:
     cycle_count, next_value = sequence.position
     remaining = sequence.count_values(next_value, sequence.last)
     available = sequence.count_values(sequence.first, sequence.last) if sequence.is_cyclic else remaining
-    wanted = max(SKIPPED_CACHES * sequence.cache_size, SKIPPED_VALUES_MIN)
+    skipped_max = max(SKIPPED_CACHES * sequence.cache_size, SKIPPED_VALUES_MIN)
     one_cache = min(sequence.cache_size, available // 2)
-    skipped = min(wanted, max(available // 10, one_cache))
+    skipped = min(skipped_max, max(available // 10, one_cache))
     if sequence.is_cyclic and skipped >= remaining:
         return Position(cycle_count + 1, sequence.first + (skipped - remaining) * sequence.step)
     return Position(cycle_count, next_value + skipped * sequence.step)

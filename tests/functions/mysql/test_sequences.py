@@ -20,7 +20,7 @@ from sixfold_functions.mysql import sequences
 
 class Case(NamedTuple):
     options: str
-    taken: int = 1
+    value_count: int = 1
     """How many values the slow statement takes."""
     column: str = "BIGINT"
     """The definition of the column that gets the values; `{}` is the sequence."""
@@ -68,7 +68,7 @@ def test_no_committed_value_repeats_after_a_promotion_and_a_switchover_skips_non
         contents.query(unfinished, "INSERT INTO invoices_values SELECT NEXTVAL(invoices) FROM seq_1_to_5000")
         committed = {"invoices": take_values(shop, "invoices", 1)}
         for name, case in CASES.items():
-            slow_statements.enter_context(run_slowly(shop.connect, "shop", f"`{name}`", case.taken))
+            slow_statements.enter_context(run_slowly(shop.connect, "shop", f"`{name}`", case.value_count))
             committed[name] = take_values(shop, name, 3)
         shop.wait_until_synced()
         os.kill(primary["pid"], signal.SIGKILL)
