@@ -234,7 +234,7 @@ async def read_tables(database: Database) -> list[Tables]:
 
 
 async def measure(database: Database, kills: int, seed: int) -> dict[str, float]:
-    """Runs `kills` rounds. Each starts when the database has a primary and a replica again."""
+    """Runs `kills` rounds. Each starts when the database has a primary and a verified replica again."""
     rng, outages = random.Random(seed), defaultdict[Sequence[str], list[Outage]](list)
     clients = Clients(database.login, random.Random(seed))
     plan = [victims for _ in range(0, kills, len(ROUNDS)) for victims in rng.sample(ROUNDS, len(ROUNDS))]

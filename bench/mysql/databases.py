@@ -103,15 +103,23 @@ class Database:
             )
 
     async def ready(self) -> tuple[DatabaseServerReported, DatabaseServerReported]:
-        """Waits until one server is the primary and the other one a replica with little lag. Returns their reports."""
+        """Waits until one server is the primary and the other one a verified replica with little lag.
+
+        Returns their reports. A replica that is not verified may be about to be re-created.
+        """
         started_at_ms, reports = time.time() * 1000, dict[str, DatabaseServerReported]()
         async with self._open_process() as process:
             while time.time() * 1000 - started_at_ms < WAIT_S * 1000:
                 reports = await topics.load_last_reports(process, self.name)
                 roles = {report.role: report for report in reports.values() if report.at_ms >= started_at_ms}
-                has_roles = roles.keys() == {election.PRIMARY, election.REPLICA}
-                if has_roles and roles[election.REPLICA].lag_ms < election.LAG_MS_MAX:
-                    return roles[election.PRIMARY], roles[election.REPLICA]
+                primary, replica = roles.get(election.PRIMARY), roles.get(election.REPLICA)
+                if (
+                    primary
+                    and replica
+                    and replica.verdict == election.VERIFIED
+                    and replica.lag_ms < election.LAG_MS_MAX
+                ):
+                    return primary, replica
                 await asyncio.sleep(POLL_S)
         raise SideError(f"expected a primary and a replica within {WAIT_S:g} s, found {reports}")
 
