@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 LINGER_S = 15.0
 """How long an id stays reserved after its connection has ended. The `KILL` may be waiting for a failover."""
 LIFETIME_S_MIN = 0.5
-"""The id of a shorter connection is free immediately. Otherwise, many short connections would cause as many discards."""
+"""The id of a shorter connection is free as soon as its server is known to have outlived it. Otherwise, many short
+connections would cause as many discards."""
 _PROTOCOL_VERSION = b"\x0a"
 
 
@@ -36,16 +37,29 @@ class Reservations:
         self._open: set[int] = set()
         self._expiries_s: collections.OrderedDict[int, float] = collections.OrderedDict()
         """When the ids of closed connections become free, the earliest first."""
+        self._short: dict[int, str] = {}
+        """The servers of those closed connections that were short. A crash of the server may have ended them."""
+
+    def list_short_ids(self, server: str) -> list[int]:
+        """Returns the reserved ids of short connections to `server`. Call it before connecting, for `release`."""
+        return [short_id for short_id, short_server in self._short.items() if short_server == server]
+
+    def release(self, short_ids: list[int], next_id: int | None) -> None:
+        """Frees `short_ids` if `next_id`, the id of a later connection, shows that their server has not restarted."""
+        for short_id in short_ids:
+            if next_id is not None and short_id < next_id and short_id in self._short:
+                del self._short[short_id], self._expiries_s[short_id]
 
     def is_reserved(self, connection_id: int | None, now_s: float) -> bool:
         """Whether a `KILL` with `connection_id` may be meant for an earlier connection."""
         while self._expiries_s and next(iter(self._expiries_s.values())) <= now_s:
-            self._expiries_s.popitem(last=False)
+            expired_id, _ = self._expiries_s.popitem(last=False)
+            self._short.pop(expired_id, None)
         return connection_id in self._open or connection_id in self._expiries_s
 
     @contextlib.contextmanager
-    def reserve(self, connection_id: int | None, read_time_s: Callable[[], float]) -> Iterator[None]:
-        """Reserves a free id for a connection that lasts as long as the `with` block."""
+    def reserve(self, server: str, connection_id: int | None, read_time_s: Callable[[], float]) -> Iterator[None]:
+        """Reserves a free id for a connection to `server` that lasts as long as the `with` block."""
         if connection_id is None:
             yield
             return
@@ -56,5 +70,6 @@ class Reservations:
         finally:
             self._open.remove(connection_id)
             closed_s = read_time_s()
-            if closed_s - opened_s >= LIFETIME_S_MIN:
-                self._expiries_s[connection_id] = closed_s + LINGER_S
+            self._expiries_s[connection_id] = closed_s + LINGER_S
+            if closed_s - opened_s < LIFETIME_S_MIN:
+                self._short[connection_id] = server

@@ -263,6 +263,7 @@ class Endpoint:
         self._counts[server] += 1
         try:
             while not client.closed.done():
+                short_ids = self._ids.list_short_ids(server)
                 async with asyncio.timeout(CONNECT_S):
                     upstream = await _connect(address)
                 with contextlib.closing(upstream.transport):
@@ -270,9 +271,10 @@ class Endpoint:
                     if not upstream.greeted.done():
                         return client.closed.done()
                     connection_id = None if kind == "binlog" else connection_ids.parse_greeting(upstream.greeting)
+                    self._ids.release(short_ids, connection_id)
                     if self._ids.is_reserved(connection_id, clock.monotonic()):
                         continue  # the server's next connection has a higher id
-                    with self._ids.reserve(connection_id, clock.monotonic):
+                    with self._ids.reserve(server, connection_id, clock.monotonic):
                         self._join(client, upstream, kind, server)
                         await asyncio.shield(client.closed)
         except OSError:

@@ -67,6 +67,14 @@ class Cluster:
         greeting, _, _ = await self.connect(kind)
         return connection_ids.parse_greeting(greeting)
 
+    async def connect_and_close(self, lifetime_s: float) -> None:
+        """Opens the only connection, to the primary, and waits until the endpoint has seen its end."""
+        _, _, writer = await self.connect("primary")
+        [forwarding] = self.endpoint._tasks
+        self.now_s += lifetime_s
+        writer.close()
+        await forwarding
+
 
 @contextlib.asynccontextmanager
 async def start_cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
@@ -91,18 +99,24 @@ async def test_clients_on_different_servers_never_share_a_connection_id(monkeypa
     assert sorted(chr(greeting[5]) for greeting in greetings) == list("aaabbbccc")
 
 
-async def test_a_restarted_server_gives_the_id_of_a_lost_connection_only_later(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("lifetime_s", [0, connection_ids.LIFETIME_S_MIN])
+async def test_a_restarted_server_gives_the_id_of_a_lost_connection_only_later(
+    monkeypatch: pytest.MonkeyPatch, lifetime_s: float
+) -> None:
     async with start_cluster(monkeypatch) as cluster:
-        _, _, writer = await cluster.connect("primary")
-        [forwarding] = cluster.endpoint._tasks
-        cluster.now_s += connection_ids.LIFETIME_S_MIN
-        writer.close()
-        await forwarding
+        await cluster.connect_and_close(lifetime_s)
         cluster.servers["a"].ids = itertools.count(1)
         assert await cluster.read_new_id("primary") == 2
         cluster.now_s += connection_ids.LINGER_S
         cluster.servers["a"].ids = itertools.count(1)
         assert await cluster.read_new_id("primary") == 1
+
+
+async def test_short_connections_that_their_server_outlived_cause_no_discards(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with start_cluster(monkeypatch) as cluster:
+        for _ in range(2):
+            await cluster.connect_and_close(0)
+        assert await cluster.read_new_id("replicas") == 1
 
 
 async def test_an_error_in_place_of_the_greeting_reaches_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
