@@ -17,6 +17,7 @@ from tests.models.failover.faults import FAULTS, LOG_FAULTS
 from tests.support.waiting import eventually
 
 from sixfold.testing import simulation
+from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.mysql import election
 
 REPLACES = "replaces its files"
@@ -107,6 +108,22 @@ def test_without_a_quorum_a_switchover_keeps_the_primary(is_idle: bool) -> None:
         async with FAULTS["lost quorum"](primary):
             await failover.inject(cluster.machines["b"], "switch-over", 20.0)
             assert (primary.role, primary.is_writable) == (election.PRIMARY, True)
+
+    simulate(scenario)
+
+
+def test_a_replica_that_returns_reports_its_lag_from_the_start() -> None:
+    """The endpoint, the election and a switch-over rely on it."""
+
+    async def scenario(cluster: Cluster) -> None:
+        replica = cluster.machines["b"]
+        await failover.inject(replica, "kill of the process", 10.0)
+        first = len(cluster.network.events)
+        async with FAULTS["slow applier"](replica):
+            await asyncio.sleep(3.0)
+        reports = [event for event in cluster.network.events[first:] if isinstance(event, DatabaseServerReported)]
+        lags_ms = [report.lag_ms for report in reports if report.role == election.REPLICA]
+        assert min(lags_ms) > 5000
 
     simulate(scenario)
 

@@ -120,6 +120,8 @@ class BinlogFeed:
         for event in outcome.events:
             self.ddl.add(event)
         self.sent_sequence = outcome.gtid.sequence if outcome.gtid else self.sent_sequence
+        if not outcome.events:  # the first batch may only confirm the position, and then has the current time
+            return
         if outcome.gtid and (not self._sent or outcome.at_ms - self._sent[-1][1] >= _LAG_STEP_MS):
             self._sent.append((outcome.gtid.sequence, outcome.at_ms))
 

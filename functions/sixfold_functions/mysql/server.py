@@ -252,7 +252,7 @@ class Server:
             async with self._limit_response_time():
                 await self._blockers.check()
             leader = member.election.reports.get(member.election.leader)
-            if member.feed.is_verified or leader is None or not _is_behind(leader.gtid, self._applied):
+            if member.feed.is_verified or leader is None or _parse_sequence(leader.gtid) >= self._applied.sequence:
                 unverified_since_s = clock.monotonic()
             elif clock.monotonic() - unverified_since_s > VERIFY_TIMEOUT_S:
                 raise PositionError(f"transaction {self._applied} never became durable")
@@ -286,7 +286,9 @@ class Server:
         self._applied, self._furthest = applied, max(self._furthest, applied.sequence)
         member.update(gtid=str(applied), lag_ms=member.feed.compute_lag_ms(applied, clocks.now_ms(self._process.clock)))
         member.update(needs_bootstrap=needs_bootstrap)
-        if member.feed.is_verified and member.report.role == election.UNVERIFIED:
+        # The lag covers only what the feed has sent. A feed that starts has not yet read what the server has missed.
+        is_lag_known = member.report.lag_ms > 0 or leader is None or _parse_sequence(leader.gtid) <= applied.sequence
+        if member.feed.is_verified and is_lag_known and member.report.role == election.UNVERIFIED:
             member.update(role=election.REPLICA, message="")
 
     # -- as the primary -------------------------------------------------------------------------------------------
@@ -405,5 +407,5 @@ class Server:
         return False
 
 
-def _is_behind(gtid: str, other: Gtid) -> bool:
-    return int(gtid.rpartition("-")[2] or 0) < other.sequence
+def _parse_sequence(gtid: str) -> int:
+    return int(gtid.rpartition("-")[2] or 0)
