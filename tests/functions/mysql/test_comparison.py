@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from tests.histories import statements as generator
 from tests.histories import variables
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
@@ -500,6 +501,35 @@ async def test_search_finds_a_new_row_after_a_crash(pair: Pair) -> None:
     await pair.replica.start(options=OPTIONS)
     await pair.replica.admin.execute("INSERT INTO shop.texts VALUES ('apple')")
     assert await pair.replica.admin.query("SELECT v FROM shop.texts WHERE MATCH (v) AGAINST ('apple')")
+
+
+async def test_comparison_that_blocks_ddl_gives_way_to_an_alter_table_that_has_locked_its_table(pair: Pair) -> None:
+    """MariaDB cannot see this deadlock, because the comparison uses two connections. All writers would wait forever."""
+    await pair.run("ALTER TABLE t ADD c INT DEFAULT (id + 1)")
+    await pair.read_binlog()
+    comparer = pair.primary._comparer
+    assert comparer is not None
+
+    async def wait_for_lock(statement: str) -> None:
+        query = f"SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting for%lock' AND info LIKE '{statement}'"
+        await eventually(lambda: pair.primary.admin.query(query), f"{statement} waits for a lock", 60)
+
+    with contextlib.closing(await pair.connect()) as first, contextlib.closing(await pair.connect()) as second:
+        await first.execute("BEGIN", "SELECT * FROM t")
+        async with asyncio.timeout(HANG_TIMEOUT_S), comparer._open_session() as session, asyncio.TaskGroup() as group:
+            # The ALTER locks the table at its start and at its end. The second reader gets in between.
+            group.create_task(pair.run("ALTER TABLE t FORCE, ALGORITHM=INPLACE"))
+            await wait_for_lock("ALTER%")
+            reading = group.create_task(second.execute("BEGIN", "SELECT * FROM t"))
+            await wait_for_lock("SELECT%")
+            await first.execute("COMMIT")
+            await reading
+            await wait_for_lock("ALTER%")
+            group.create_task(comparer._finish(session, Triggers(), blocking_s=comparison.DELAY_S_MAX))
+            await wait_for_lock("%@upper0%")
+            await second.execute("COMMIT")
+    await pair.compare()
+    assert await pair.read_verdict() == VERIFIED
 
 
 @pytest.mark.long

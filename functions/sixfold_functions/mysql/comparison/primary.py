@@ -321,6 +321,9 @@ class Comparer:
 
         Those are the changed tables that no statement explains. For up to `blocking_s`, it compares tables itself.
         Otherwise frequent DDL could always come first.
+
+        Each wait for a lock must have a short timeout here. An ALTER TABLE locks its table before it waits for this
+        method, and MariaDB sees no deadlock between two connections.
         """
         async with self._open_session() as lock:  # the lock ends with its connection
             await lock.execute("BACKUP STAGE START", "BACKUP STAGE BLOCK_DDL")
@@ -367,7 +370,13 @@ class Comparer:
         chunks = _ChunkComparer(session, table, good, triggers, self._clock)
         try:
             while True:
-                is_last = not table.key or not await _find_bound(session, table, f"{source} WHERE {after}", upper, rows)
+                has_bound = bool(table.key) and await _find_bound(
+                    session, table, f"{source} WHERE {after}", upper, rows
+                )
+                if has_bound is None:
+                    yield DELAY_S_MAX  # a caller that blocks DDL gives up, because that DDL may have the lock
+                    continue
+                is_last = not has_bound
                 until = "TRUE" if is_last else _build_range(table.key, "<", "<=", upper)
                 started_at_s = self._clock.monotonic()
                 is_compared = await chunks.compare(f"{source} WHERE {after} AND {until}")
@@ -501,12 +510,22 @@ async def _end_idle_transactions(session: protocol.Connection, table: Table) -> 
     return bool(users)
 
 
-async def _find_bound(session: protocol.Connection, table: Table, source: str, upper: Sequence[str], rows: int) -> bool:
-    """Sets the variables `upper` to the key of the row number `rows` in `source`. Returns whether there is that row."""
+async def _find_bound(
+    session: protocol.Connection, table: Table, source: str, upper: Sequence[str], rows: int
+) -> bool | None:
+    """Sets the variables `upper` to the key of the row number `rows` in `source`.
+
+    Returns whether there is that row; None if the table is locked.
+    """
     key = ", ".join(table.key)
     select = f"SELECT {key} INTO {', '.join(upper)} {source} ORDER BY {key} LIMIT {rows - 1}, 1"
-    await session.execute(f"SET {upper[0]} = NULL", f"SET STATEMENT lock_wait_timeout=31536000 FOR {select}")
-    await session.execute("COMMIT")
+    try:
+        await session.execute(f"SET {upper[0]} = NULL", select, "COMMIT")
+    except SqlError as error:
+        if error.code not in _LOCK_ERRORS:
+            raise
+        await session.execute("ROLLBACK")
+        return None
     return await session.values(f"SELECT {upper[0]} IS NULL") == ["0"]
 
 
