@@ -87,6 +87,9 @@ _LOCAL_ERRORS = frozenset((0, 1021, 1037, 1038, 1041, 1053, 1205, 1213, 1317, 15
 _DAMAGE_ERRORS = frozenset((1030, 1033, 1034, 1194, 1195, 1712, 1877, 1932))
 """Errors that name a damaged table. The log is blamed only if new files fail at the same transaction."""
 _ER_GTID_OUT_OF_ORDER = 1950
+_TRUNCATION = re.compile(
+    r"truncated binlog file:\S*?(?P<file>binlog\.\d+) .*?pos:(?P<offset>\d+) to remove .* GTID (?P<gtid>\d+-\d+-\d+)"
+)
 _PRIMARY_MARKER = "primary.info"
 """A file in the data directory of a server that has been the primary."""
 _COMMON = (
@@ -521,6 +524,39 @@ class Engine:
         return await self._process.wait()
 
     # -- roles ----------------------------------------------------------------------------------------------------
+
+    async def correct_position(self) -> None:
+        """Takes the transactions that crash recovery has removed out of the GTID position. Call it after `start`.
+
+        MariaDB 10.11.19 keeps them in the position if a later one changed no row, so replication would skip them
+        (findings/mariadb-recovery-removes-transactions-but-keeps-their-gtids.sh). Raises PositionError.
+        """
+        applied, logged = await self._read_positions()
+        if logged.sequence <= applied.sequence:
+            return
+        # An earlier start counts too, because it may have ended before this step. Each start has its own server id.
+        log = await asyncio.to_thread((self.directory / "mariadb.log").read_text, errors="replace")
+        for truncation in _TRUNCATION.finditer(log):
+            first_removed = binlog.parse_gtid(truncation["gtid"])
+            if logged.server == first_removed.server and logged.sequence >= first_removed.sequence:
+                await self._move_position_back(truncation["file"], int(truncation["offset"]), first_removed)
+                return
+
+    async def _move_position_back(self, file: str, offset: int, first_removed: Gtid) -> None:
+        (position,) = await self.admin.values(
+            f"SELECT IFNULL(NULLIF(BINLOG_GTID_POS('{file}', {offset}), ''), @@gtid_slave_pos)"
+        )
+        last = binlog.parse_gtid(position)
+        if last.sequence != first_removed.sequence - 1:
+            raise PositionError(f"expected the transaction before {first_removed} in the binlog, found {last}")
+        (status,) = await self.admin.query("SHOW MASTER STATUS")
+        # InnoDB remembers the commit with the highest file number, so the numbers must not start again.
+        next_number = int(status["File"].rpartition(".")[2]) + 1
+        await self.admin.execute(
+            f"SET GLOBAL gtid_slave_pos='{last}'",  # first, so that a crash does not lose the position
+            f"RESET MASTER TO {next_number}",
+            f"SET GLOBAL gtid_binlog_state='{last}'",
+        )
 
     async def read_gtid(self) -> Gtid:
         """Returns the GTID of the server's last transaction, whether the server replicated it or executed it itself.

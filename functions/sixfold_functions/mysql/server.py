@@ -126,6 +126,7 @@ class Server:
         host, port = addresses.choose_listen_address(member.database, member.name, member.host)
         names = [member.host, member.database.host]
         await engine.start(database=member.database, host=host, port=port, names=names, options=options)
+        await engine.correct_position()
         self._applied = await engine.read_gtid()
         member.feed.ddl = DdlHistory(self._applied.sequence)
         # The first report needs the verdict. A claim that must be withdrawn makes the other servers wait again.

@@ -18,6 +18,7 @@ from tests.support.waiting import eventually_sync
 from sixfold import clock
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql.backup import gaps, recovery
+from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import SnapshotLabel
@@ -76,6 +77,17 @@ def test_a_time_is_restorable_exactly_if_a_restore_gives_the_data_of_the_primary
     ],
 )
 def test_the_last_commit_of_innodb_is_found_in_the_log(log: str, offset: int, expected: int) -> None:
+    assert locate(log, offset) == expected
+
+
+@pytest.mark.parametrize("offset", [150, 5000])
+def test_an_offset_that_innodb_has_kept_from_another_binlog_is_rejected(offset: int) -> None:
+    with pytest.raises(DatabaseError, match="InnoDB's binlog offset"):
+        locate("commit commit commit", offset)
+
+
+def locate(log: str, offset: int) -> int:
+    """Returns the sequence number of the last transaction in the files. Each step of `log` has 100 bytes."""
     locator, server_id, sequence, end = recovery.Locator(binlog.START, 7, offset), 7, 0, 0
     for step in log.split():
         if step in ("rotate", "failover"):
@@ -86,7 +98,8 @@ def test_the_last_commit_of_innodb_is_found_in_the_log(log: str, offset: int, ex
         locator.add(binlog.HEADER.pack(0, binlog.GTID, server_id, 0, 0, 0) + struct.pack("<QIB", sequence, 0, flags))
         header = binlog.HEADER.pack(0, binlog.XID if step == "commit" else binlog.QUERY, server_id, 0, end, 0)
         locator.add(header + bytes(14) + (b"DROP TABLE t" if step == "ddl" else b"COMMIT") + bytes(4))
-    assert locator.gtid.sequence == expected
+    locator.check()
+    return locator.gtid.sequence
 
 
 def create(sixfold: Sixfold, name: str, replicas: int) -> Database:

@@ -240,6 +240,9 @@ class FakeEngine:
             raise EngineError("MariaDB did not start")
         files.recover()
 
+    async def correct_position(self) -> None:
+        """The model's recovery leaves the right position."""
+
     async def wait(self) -> None:
         mariadb = self._mariadb
         await mariadb.changed.wait_until(lambda: not mariadb.is_running)

@@ -39,6 +39,17 @@ class Locator:
         """Whether a transaction was found that the files lack."""
         self._server_id, self._offset = server_id, offset
         self._open_gtid, self._is_standalone, self._last_offset = gtid, False, 0
+        self._last_offset_before_commit = 0
+
+    def check(self) -> None:
+        """Raises DatabaseError if the offset is not that of a commit of this server. Call it after the last event.
+
+        In files that came from a snapshot, InnoDB names a commit of the snapshot's source until it has had some hundred.
+        """
+        if self._last_offset_before_commit not in (0, self._offset):
+            raise DatabaseError(
+                f"expected a transaction that ends at InnoDB's binlog offset {self._offset}, found none"
+            )
 
     def add(self, event: bytes) -> None:
         """Takes the next event. Raises DatabaseError if it cannot be known whether the files have its transaction."""
@@ -53,6 +64,8 @@ class Locator:
         offset = int.from_bytes(event[13:17], "little")
         is_before_commit = self._last_offset < offset <= self._offset
         self._last_offset = max(self._last_offset, offset) if is_before_commit else self._offset  # or in the next file
+        if is_before_commit:
+            self._last_offset_before_commit = offset
         is_xa = event[4] == binlog.XA_PREPARE or (self._is_standalone and binlog.parse_statement(event)[:3] == b"XA ")
         if is_xa and not is_before_commit:
             raise DatabaseError(f"it is not known whether they have the XA transaction {self._open_gtid}")
@@ -97,6 +110,7 @@ async def _locate(member: Member, scratch: Engine) -> Gtid:
 
     with contextlib.suppress(_FoundError):
         await member.log.follow(start, deliver)
+    locator.check()
     if locator.gtid == start != stored_gtid:
         raise DatabaseError(f"expected them to have a transaction after {start}, with which the log starts, found none")
     return locator.gtid
