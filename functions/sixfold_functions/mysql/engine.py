@@ -549,12 +549,9 @@ class Engine:
         last = binlog.parse_gtid(position)
         if last.sequence != first_removed.sequence - 1:
             raise PositionError(f"expected the transaction before {first_removed} in the binlog, found {last}")
-        (status,) = await self.admin.query("SHOW MASTER STATUS")
-        # InnoDB remembers the commit with the highest file number, so the numbers must not start again.
-        next_number = int(status["File"].rpartition(".")[2]) + 1
         await self.admin.execute(
             f"SET GLOBAL gtid_slave_pos='{last}'",  # first, so that a crash does not lose the position
-            f"RESET MASTER TO {next_number}",
+            "RESET MASTER",
             f"SET GLOBAL gtid_binlog_state='{last}'",
         )
 

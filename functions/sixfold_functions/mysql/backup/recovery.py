@@ -44,7 +44,7 @@ class Locator:
     def check(self) -> None:
         """Raises DatabaseError if the offset is not that of a commit of this server. Call it after the last event.
 
-        In files that came from a snapshot, InnoDB names a commit of the snapshot's source until it has had some hundred.
+        After a snapshot or `RESET MASTER`, InnoDB can name a commit of the earlier binlog for some hundred more commits.
         """
         if self._last_offset_before_commit not in (0, self._offset):
             raise DatabaseError(
