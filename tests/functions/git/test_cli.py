@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import structlog
+from tests.functions.deploy.local_system import write_files
 from tests.functions.git import test_sizes
 from tests.functions.git.cloud import Cloud
 from tests.runtime.cli.commands import Sixfold
@@ -122,3 +123,32 @@ def test_git_finds_the_credential_by_what_setup_configures(sixfold: Sixfold, tmp
     credential = git("credential", "fill", text="protocol=http\nhost=127.0.0.1:6480\npath=git/web\n\n")
     assert "username=bootstrap\n" in credential
     assert credentials.read_token(sixfold.data_dir / "credentials" / "bootstrap.token") not in credential
+
+
+def test_a_repository_is_created_from_a_directory_or_a_working_copy(cloud: Cloud, tmp_path: Path) -> None:
+    sixfold = Sixfold(cloud.system.data_dir)
+    directory = write_files(tmp_path / "site", {"index.html": "one", ".gitignore": ".env", ".env": "secret"})
+    with structlog.testing.capture_logs():
+        first = sixfold.json("git", "create", "from-files", "--directory", str(directory), "--branch", "trunk")
+        (directory / "index.html").write_text("two")
+        second = sixfold.run_ok("git", "create", "from-copy", "--directory", str(directory))
+    assert cloud.tip("from-files", "trunk") == cloud.tip("from-copy") == first["commit"]
+    assert cloud.git("ls-files", cwd=cloud.clone("from-files")).split() == [".gitignore", "index.html"]
+    assert "that are not committed" in " ".join(second.split())
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        ({}, "expected a directory"),
+        ({".gitignore": "*"}, "expected files to commit"),
+        ({"a": "", ".sixfold/kms/root": "key"}, "must not be committed"),
+        ({"HEAD": "ref: refs/heads/main\n", "objects/a": "", "refs/a": ""}, "found a bare repository"),
+    ],
+)
+def test_a_directory_that_cannot_be_pushed_creates_no_repository(
+    sixfold: Sixfold, tmp_path: Path, files: dict[str, str], message: str
+) -> None:
+    directory = write_files(tmp_path / "site", files)
+    assert message in sixfold.run_failing("git", "create", "web", "--directory", str(directory), code=2)
+    assert sixfold.json("git", "list") == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import shlex
@@ -20,7 +21,7 @@ from sixfold.process import Process
 from sixfold.tls import trust
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_functions.git import bulk_push, credential_helper, reflog
-from sixfold_functions.git.cli import ssh_keys
+from sixfold_functions.git.cli import ssh_keys, working_copy
 from sixfold_functions.git.review.cli import protections
 from sixfold_functions.git.storage.repositories import GitRepositories
 
@@ -46,6 +47,13 @@ def _describe_missing_gateway(data_dir: Path) -> str:
     return f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir"
 
 
+def _require_gateway_url(data_dir: Path) -> str:
+    url = system_file.read_gateway_url(data_dir)
+    if url is None:
+        raise errors.UsageError(_describe_missing_gateway(data_dir))
+    return url
+
+
 async def _call_api(process: Process, operation: str, **parameters: object) -> None:
     """Calls an operation of CodeCommit's API as the operator. The API checks the change and audits it."""
     from sixfold_functions.aws import frame  # slow, and only the commands that change something need it
@@ -62,22 +70,38 @@ async def create(
     fast_forward_only: Annotated[
         bool, typer.Option("--fast-forward-only", help="Reject pushes that delete a branch or rewrite its history.")
     ] = False,
+    directory: Annotated[
+        Path | None,
+        typer.Option(help="Push this directory's current commit. If it has none, first commit its files."),
+    ] = None,
 ) -> Result:
-    """Create an empty repository.
+    """Create a repository, empty or from a directory.
+
+    The directory becomes a working copy with the remote `sixfold`, as after `sixfold git setup`.
 
     Example:  sixfold git create web
     """
+    if directory is not None:
+        changes = _build_operator_config(process.data_dir, _require_gateway_url(process.data_dir), name)
+        await asyncio.to_thread(working_copy.prepare, directory, branch, process.data_dir)
     await _call_api(
         process, "CreateRepository", repositoryName=name, defaultBranchName=branch, fastForwardOnly=fast_forward_only
     )
     path = GitRepositories(process.data_dir).path(name)
     url = _get_clone_url(process.data_dir, name)
-    if url:
+    summary = {"name": name, "path": str(path), "clone_url": url}
+    if directory is not None:
+        await asyncio.to_thread(_configure, ["-C", str(directory)], changes)
+        summary["commit"] = commit = await asyncio.to_thread(working_copy.push, directory, branch)
+        advice = f"pushed {commit[:12]} to {branch}"
+        if await asyncio.to_thread(working_copy.has_uncommitted_changes, directory):
+            advice += f", without the changes in {directory} that are not committed"
+    elif url:
         advice = f"to push to it from a working copy, first run: sixfold git setup . --remote {name}"
     else:
         advice = _describe_missing_gateway(process.data_dir)
     view = styled("Created repository [bold]{}[/bold]; {}", name, advice)
-    return Result({"name": name, "path": str(path), "clone_url": url}, view)
+    return Result(summary, view)
 
 
 @command(app, "list")
@@ -247,17 +271,8 @@ def setup(
     Example:  sixfold git setup . --remote web
     """
     data_dir = base.get_settings(ctx).data_dir
-    url = system_file.read_gateway_url(data_dir)
-    if url is None:
-        raise errors.UsageError(_describe_missing_gateway(data_dir))
-    changes = _build_credential_config(
-        url, credential_helper.OPERATOR, data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP
-    )
-    if bundle := trust.find_bundle(url, data_dir):
-        changes.append([f"http.{url}.sslCAInfo", str(bundle)])
-    if name is not None:
-        changes.append(["remote.sixfold.url", f"{url}/git/{name}"])
-        changes.append(["--replace-all", "remote.sixfold.fetch", "+refs/heads/*:refs/remotes/sixfold/*"])
+    url = _require_gateway_url(data_dir)
+    changes = _build_operator_config(data_dir, url, name)
     if directory is not None:
         _configure(["-C", str(directory)], changes)
     remote = f"{url}/git/{name}" if name is not None else None
@@ -268,6 +283,19 @@ def setup(
         push = f"; to push to {remote}: git push sixfold HEAD:main" if remote else ""
         view = f"git in {directory} now authenticates to {url} as the operator{push}"
     return Result({"directory": str(directory) if directory else None, "remote": remote, "commands": commands}, view)
+
+
+def _build_operator_config(data_dir: Path, url: str, name: str | None) -> list[list[str]]:
+    """Returns git's settings for the operator. With `name`, they include the remote `sixfold` for that repository."""
+    changes = _build_credential_config(
+        url, credential_helper.OPERATOR, data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP
+    )
+    if bundle := trust.find_bundle(url, data_dir):
+        changes.append([f"http.{url}.sslCAInfo", str(bundle)])
+    if name is not None:
+        changes.append(["remote.sixfold.url", f"{url}/git/{name}"])
+        changes.append(["--replace-all", "remote.sixfold.fetch", "+refs/heads/*:refs/remotes/sixfold/*"])
+    return changes
 
 
 def _configure(scope_args: list[str], changes: list[list[str]]) -> None:
