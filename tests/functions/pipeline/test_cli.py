@@ -14,7 +14,8 @@ import pytest
 from tests.clients.cases import Account
 from tests.functions.deploy.cloud import policy
 from tests.functions.git.git_client import Git
-from tests.runtime.cli.commands import Sixfold
+from tests.runtime.cli.commands import Sixfold, read_until
+from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
@@ -195,3 +196,21 @@ def test_lint_needs_no_system_and_checks_buildspecs_too(tmp_path: Path) -> None:
     problems = "".join(sixfold.run_failing("pipeline", "lint", str(file), code=1).split())
     assert all(place in problems for place in ("/spec.yml:3:", "absent.yml", "appspec.yml:3:"))
     assert sixfold.json("pipeline", "list") == []
+
+
+@pytest.mark.slow
+def test_following_a_first_push_waits_until_its_execution_exists(sixfold: Sixfold, tmp_path: Path) -> None:
+    sixfold.run_ok("pause", "pipeline.source")
+    try:
+        push(
+            sixfold,
+            tmp_path,
+            "first",
+            "version: 1\nstages: [{name: a, actions: [{name: a, category: Test, commands: [':']}]}]",
+        )
+        follower = sixfold.start("pipeline", "show", "first", "--follow")
+        read_until(follower, "waiting for the latest pushes")
+    finally:
+        sixfold.run_ok("resume", "pipeline.source")
+    assert "Succeeded" in follower.communicate(timeout=HANG_TIMEOUT_S)[0]
+    assert "there is no pipeline" in sixfold.run_failing("pipeline", "show", "absent", "--follow", code=2)

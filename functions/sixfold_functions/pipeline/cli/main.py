@@ -17,6 +17,8 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.process import Process
 from sixfold.waits import Wait
+from sixfold_events.types.git import GitPushed
+from sixfold_events.types.pipeline import PipelineTriggered
 from sixfold_functions.pipeline import client, model
 from sixfold_functions.pipeline.build import logs as build_logs
 from sixfold_functions.pipeline.cli import view
@@ -121,6 +123,15 @@ async def _report_execution(process: Process, execution: Execution, *, follow: b
     return Result(execution_view, view.render_tree(execution_view), exit_code=int(has_failed))
 
 
+async def _has_pending_pushes(process: Process) -> bool:
+    bus = process.require_bus()
+    for function, event_class in (("pipeline.source", GitPushed), ("pipeline.advance", PipelineTriggered)):
+        topics = await bus.count_partitions([event_class.__event__.topic])
+        if topics and any((await bus.lag(function, list(topics))).values()):
+            return True
+    return False
+
+
 async def _select_execution(process: Process, selector: str, commit: str, *, wait: bool) -> Execution:
     def matches_commit(execution: Execution) -> bool:
         return not commit or (execution.origin is not None and execution.origin.commit.startswith(commit))
@@ -131,6 +142,11 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
             while _find(await client.read_history(process), selector, matches_commit) is None:
                 commit_wait.update(history.pipeline(selector.partition("/")[0]).ignored or "no push of it has arrived")
                 await process.clock.sleep(POLL_INTERVAL_S)
+    elif wait and _find(history, selector) is None:  # the first push may have arrived a moment ago
+        with Wait("waiting for the latest pushes to start their pipelines", needs="functions"):
+            while await _has_pending_pushes(process) and _find(await client.read_history(process), selector) is None:
+                await process.clock.sleep(POLL_INTERVAL_S)
+        history = await client.read_history(process)
     execution = _require_execution(history, selector, matches_commit, commit and f"for commit {commit}")
     if not commit and selector == execution.pipeline and (ignored := history.pipeline(selector).ignored):
         output.errors.print(f"[dim]Since then, {output.escape_markup(ignored)}.[/dim]")
