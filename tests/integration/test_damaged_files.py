@@ -39,7 +39,7 @@ UNCHECKED = re.compile(
     # text for people
       logs/.* | [^/]*\.log | pipeline/builds/[^/]+/log | deploy/instances/[^/]+/instructions/.*-install\.json
     # the content is not read, or is written again at a start
-    | .*lock | run/.* | pipeline/builds/[^/]+/starts | handling/.*\.journal | deploy/instances/[^/]+/(tokens|tmp)/.*
+    | .*lock | run/.* | pipeline/builds/[^/]+/starts | handling/.*\.journal | deploy/instances/[^/]+/(role|tmp)/.*
     # they are not synced, and are ignored if they are damaged; `floor` has two checked copies
     | bus/log\.committed | volume/[^/]+/[^/]+/(scrub|acknowledged|floor)
     # the deployed application's own files

@@ -14,7 +14,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold_events.types.iam import InstanceProfileAssociated, IssuerRegistered
+from sixfold_events.types.iam import InstanceProfileAssociated, InstanceProfileChanged, IssuerRegistered
 from sixfold_functions.iam import api_call, directory
 from sixfold_functions.iam.directory import Directory, Role, format_profile_arn, read_directory
 from sixfold_functions.iam.topics import topics
@@ -52,11 +52,8 @@ async def register_issuer(
 _INSTANCES_SOURCE = "/identity/instances"
 
 
-async def associate(process: Process, profile: str, instances: Sequence[str]) -> None:
-    """Assigns an instance profile to instances, replacing their current one.
-
-    Raises UsageError if the profile does not exist.
-    """
+async def require_profile(process: Process, profile: str) -> InstanceProfileChanged:
+    """Returns an instance profile. Raises UsageError if it does not exist."""
     directory = await load_directory(process)
     profile_event = directory.profiles.get(profile)
     if profile_event is None:
@@ -64,6 +61,15 @@ async def associate(process: Process, profile: str, instances: Sequence[str]) ->
             ", ".join(sorted(directory.profiles)) or "none; create one with `sixfold role create NAME --for-instances`"
         )
         raise errors.UsageError(f"there is no instance profile {profile!r}; existing profiles: {profile_names}")
+    return profile_event
+
+
+async def associate(process: Process, profile: str, instances: Sequence[str]) -> None:
+    """Assigns an instance profile to instances, replacing their current one.
+
+    Raises UsageError if the profile does not exist.
+    """
+    profile_event = await require_profile(process, profile)
     for instance in instances:
         event = InstanceProfileAssociated(
             entry=f"instance/{instance}",

@@ -22,7 +22,7 @@ from sixfold.process import Process
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.iam.admin import associate as associate_profile
 from sixfold_functions.iam.admin import disassociate as disassociate_profile
-from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer
+from sixfold_functions.iam.admin import has_profile, load_directory, register_issuer, require_profile
 from sixfold_functions.iam.admin import list_instance_profiles as instance_profiles
 from sixfold_functions.iam.api.ssh_keys import find_active_ssh_key_id, find_ssh_key_session, has_ssh_keys
 from sixfold_functions.iam.api_call import OPERATOR_SESSION_S, ApiCall, CallRecorder, get_caller
@@ -140,6 +140,7 @@ __all__ = [
     "read_directory",
     "read_kms_keys",
     "register_issuer",
+    "require_profile",
     "serve_credentials",
     "simulate",
     "trusts_service",

@@ -11,7 +11,7 @@ import re
 import shutil
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -64,7 +64,9 @@ class System:
     def directory(self, instance: str) -> Path:
         return self.data_dir / "deploy" / "instances" / instance
 
-    async def start_agent(self, instance: str, fleet: str = "production", *, local: bool = False) -> None:
+    async def start_agent(
+        self, instance: str, fleet: str = "production", *, local: bool = False, options: Sequence[str] = ()
+    ) -> None:
         """Start the agent as a process of its own and wait until it is ready: a `local` one as `sixfold up` does."""
         address = registration.assign_loopback_address(self.data_dir, instance)
         credential = await registration.register(self.process, instance, fleet=fleet, tags={ADDRESS_TAG: address})
@@ -73,7 +75,7 @@ class System:
             sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", "--instance", instance,
             "--gateway", self.url, "--directory", str(self.directory(instance)), "--credential", str(credential),
             "--public-key", str(signed_command.ensure_key_pair(self.data_dir)),
-            "--root", str(self.directory(instance) / "root"),
+            "--root", str(self.directory(instance) / "root"), *options,
         ]
         # fmt: on
         if local:

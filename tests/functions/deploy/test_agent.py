@@ -456,7 +456,10 @@ async def test_after_a_failed_poll_the_agent_requests_all_commands_because_a_res
     ):
         (poll := connection.return_value.poll_commands).side_effect = responses
         polling = agent.Agent(mock.Mock(directory=os.devnull), log=mock.Mock(), ready=mock.Mock())
-        with mock.patch.object(polling, "_receive"), pytest.raises(EOFError):
+        with (
+            mock.patch.multiple(polling, _receive=mock.Mock(), _update_role_files=mock.Mock()),
+            pytest.raises(EOFError),
+        ):
             polling._poll()
     assert [call.args[0] for call in poll.call_args_list] == [-1, 7, -1]
 

@@ -1,18 +1,18 @@
-"""Instances have roles: scripts of a deployment find credentials as AWS's SDKs do, and nobody else does."""
+"""Instances have roles: named users find credentials as AWS's SDKs do, at any time, and nobody else does."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime
 import json
 import os
-import re
-import shutil
+import pwd
+import socket
 import stat
 import subprocess
 import sys
 import tempfile
+import urllib.parse
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -21,35 +21,29 @@ import httpx
 import pytest
 import pytest_asyncio
 from tests.conftest import missing
-from tests.functions.deploy.local_system import System, hooks, run_deploy, write_files
+from tests.functions.deploy.local_system import System, hooks, run_deploy
 from tests.runtime.cli.commands import Sixfold
-from tests.support.pages import ROOT
 from tests.support.records import read_all
-from tests.support.shifted_clock import ShiftedClock
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import credentials as tokens
 from sixfold_functions.deploy import registration
-from sixfold_functions.deploy.agent import credentials_endpoint, hook_script
-from sixfold_functions.deploy.agent.gateway_client import Connection
-from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_directory import StateDirectory
+from sixfold_functions.deploy.agent import login
 from sixfold_functions.iam.capability import capability as identity
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.capability import capability as kms
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]  # one system for all
-EXAMPLE = ROOT / "examples" / "07-encrypted-configuration"
-PASSWORD = "correct horse"
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def system(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[System]:
-    """A system with keys and roles; the example's role is made, and i-1 has it."""
+    """A system with keys and roles, and the instance i-1."""
     with pytest.MonkeyPatch.context() as patch:
         # The scripts' python3 is the one that has boto3.
         patch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+        patch.setenv("SIXFOLD_DEPLOY_REGION", "us-east-1")
         async with run_deploy(tmp_path_factory.mktemp("roles") / ".sixfold", identity, kms) as system:
             await system.start_agent("i-1", local=True)
             yield system
@@ -76,76 +70,107 @@ async def wait_for_audit_record(system: System, name: str, caller: str, error: s
 
 
 def read_token(environment: Mapping[str, str]) -> str:
-    """The token that a script finds, in a file that its user alone may read; empty once that is gone."""
+    """The token that a program finds, in a file that its user alone may read."""
     path = Path(environment["AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"])
-    if not path.exists():
-        return ""
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     return path.read_text()
 
 
-def build_settings(system: System, instance: str) -> Settings:
-    """Those of an instance's agent."""
-    credential = registration.ensure_credential(system.data_dir, instance)
-    return Settings(instance, system.url, str(system.directory(instance)), str(credential), public_key="unused")
-
-
-async def test_the_example_opens_its_settings_as_its_page_says(system: System) -> None:
-    directory = system.data_dir.parent
-    copy = shutil.copytree(EXAMPLE, directory / "examples" / EXAMPLE.name)
-    blocks = re.findall(r"^```bash\n(.*?)^```", (EXAMPLE / "README.md").read_text(), re.MULTILINE | re.DOTALL)
-    script = "".join(f"({block})\n" for block in blocks).replace("http://127.0.0.1:6480", system.url)
-    command = ["bash", "-euo", "pipefail", "-c", script]
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("AWS_", "SIXFOLD_"))}
-    assert PASSWORD in await asyncio.to_thread(
-        subprocess.check_output, command, cwd=directory, env=environment, text=True
-    )
-    path = system.directory("i-1") / "root" / "srv" / "greeter" / "settings.json"
-    assert json.loads(path.read_text()) == {"database_password": PASSWORD}
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert PASSWORD.encode() not in (copy / "settings.sealed").read_bytes()
-    decrypt_record = await wait_for_audit_record(system, "Decrypt", "assumed-role/greeter/i-1")
-    assert decrypt_record["requestParameters"]["encryptionContext"] == {"application": "greeter"}
-    assume_record = await wait_for_audit_record(system, "AssumeRole", "ec2.amazonaws.com")
-    assert assume_record["userIdentity"]["type"] == "AWSService"
-    assert assume_record["requestParameters"]["roleSessionName"] == "i-1"
-    assert (
-        assume_record["responseElements"]["credentials"]["accessKeyId"] == decrypt_record["userIdentity"]["accessKeyId"]
+def read_environment(system: System, instance: str) -> dict[str, str]:
+    """That of the agent's own user."""
+    return login.read_environment_file(
+        system.directory(instance) / "role" / f"{pwd.getpwuid(os.geteuid()).pw_name}.env"
     )
 
 
-async def test_only_a_running_deployments_own_token_opens_the_endpoint(system: System) -> None:
-    await sixfold(system, "role create lonely --for-instances", "deploy associate-profile lonely i-1")
-    root = system.directory("i-1") / "root"
-    script = 'env > "$INSTANCE_ROOT/env.new"; mv "$INSTANCE_ROOT/env.new" "$INSTANCE_ROOT/env"\n'
-    script += 'until [ -f "$INSTANCE_ROOT/go" ]; do sleep 0.05; done'
-    await system.request("d-endpoint", hooks(AfterInstall=script))
-    await eventually((root / "env").exists, "the script runs")
-    environment = dict(line.split("=", 1) for line in (root / "env").read_text().splitlines())
-    uri, token = environment["AWS_CONTAINER_CREDENTIALS_FULL_URI"], read_token(environment)
-    assert (environment["AWS_ENDPOINT_URL"], environment["AWS_REGION"], environment["AWS_DEFAULT_REGION"]) == (
-        system.url,
-        *["local"] * 2,
-    )
-    assert len(token) == 43
-    assert token not in "".join(environment.values()), "who prints the environment tells no secret"
+async def request_credentials(environment: Mapping[str, str], token: str | None = None) -> httpx.Response:
+    headers = {"Authorization": read_token(environment) if token is None else token}
     async with httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S) as http:
-        response = await http.get(uri, headers={"Authorization": token})
-        assert set(response.json()) == {"AccessKeyId", "SecretAccessKey", "Token", "Expiration", "RoleArn"}
-        assert response.json()["RoleArn"].endswith(":role/lonely")
-        remaining_s = (
-            datetime.datetime.fromisoformat(response.json()["Expiration"]).timestamp() - system.process.clock.now()
-        )
-        assert 3500 < remaining_s <= 3600
-        for headers in ({}, {"Authorization": token[:-1]}, {"Authorization": f"Bearer {token}"}):
-            rejected = await http.get(uri, headers=headers)
-            assert (rejected.status_code, rejected.json()["code"]) == (401, "AccessDenied")
-        assert (await http.post(uri, headers={"Authorization": token})).status_code == 404
-        (root / "go").touch()
-        assert (await system.wait_for_finish("d-endpoint")).status == "Succeeded"
-        assert read_token(environment) == ""
-        with pytest.raises(httpx.ConnectError):
-            await http.get(uri, headers={"Authorization": token})
+        return await http.get(environment["AWS_CONTAINER_CREDENTIALS_FULL_URI"], headers=headers)
+
+
+HOOK = """
+mkdir -p ~/.aws
+printf '[backup]\\naws_access_key_id = AKIABACKUP\\naws_secret_access_key = other\\n' >~/.aws/credentials
+python3 - >"$INSTANCE_ROOT/result" <<'END'
+import boto3, json, os
+key = boto3.client("kms").generate_data_key(KeyId="alias/east", KeySpec="AES_256")["KeyId"]
+backup = boto3.Session(profile_name="backup")
+print(json.dumps([key, backup.get_credentials().access_key, backup.client("s3").meta.endpoint_url, dict(os.environ)]))
+END"""
+
+
+async def test_the_environment_of_a_hook_has_the_role_and_the_region_and_outlives_deployment_and_agent(
+    system: System, tmp_path: Path
+) -> None:
+    policy = {"Version": "2012-10-17", "Statement": {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}}
+    (tmp_path / "policy.json").write_text(json.dumps(policy))
+    await sixfold(
+        system,
+        "kms create-key --alias alias/east --region us-east-1",
+        f"role create east --for-instances --policy {tmp_path}/policy.json",
+        "deploy register i-1 --profile east",
+    )
+    finished = await system.deploy("d-role", hooks(AfterInstall=HOOK))
+    assert finished.status == "Succeeded", finished.reason
+    key, backup_key, s3_url, environment = json.loads((system.directory("i-1") / "root" / "result").read_text())
+    assert key.startswith("arn:aws:kms:us-east-1:")
+    assert (backup_key, s3_url) == ("AKIABACKUP", "https://s3.amazonaws.com")
+    assert read_environment(system, "i-1").items() <= environment.items()
+    call_record = await wait_for_audit_record(system, "GenerateDataKey", "assumed-role/east/i-1")
+    assume_record = await wait_for_audit_record(system, "AssumeRole", "ec2.amazonaws.com")
+    assert assume_record["requestParameters"]["roleSessionName"] == "i-1"
+    assert assume_record["responseElements"]["credentials"]["accessKeyId"] == call_record["userIdentity"]["accessKeyId"]
+
+    old_token = read_token(environment)
+    assert old_token not in "".join(environment.values()), "a printed environment has no secret"
+    await system.kill_agent("i-1")
+    await system.start_agent("i-1", local=True)
+    credentials = (await request_credentials(environment)).json()
+    assert credentials["RoleArn"].endswith(":role/east")
+    expires_at_s = datetime.datetime.fromisoformat(credentials["Expiration"]).timestamp()
+    assert 3500 < expires_at_s - system.process.clock.now() <= 3600
+    for token in ("", old_token, read_token(environment)[:-1], f"Bearer {read_token(environment)}"):
+        rejected = await request_credentials(environment, token)
+        assert (rejected.status_code, rejected.json()["code"]) == (401, "AccessDenied")
+
+    await sixfold(system, "role create next --for-instances", "deploy associate-profile next i-1")
+    script = """python3 -c 'import boto3; assert "/next/" in boto3.client("sts").get_caller_identity()["Arn"]'"""
+    assert (await system.deploy("d-next", hooks(AfterInstall=script))).status == "Succeeded"
+
+
+async def test_an_instance_has_its_role_without_a_deployment(system: System) -> None:
+    await system.start_agent("i-2", fleet="idle")
+    environment = read_environment(system, "i-2")
+    rejected = await request_credentials(environment)
+    assert rejected.status_code == 403
+    assert "i-2 has no instance profile" in rejected.json()["message"]
+    await sixfold(system, "role create idle --for-instances", "deploy associate-profile idle i-2")
+    command = [sys.executable, "-c", "import boto3; print(boto3.client('sts').get_caller_identity()['Arn'])"]
+    arn = await asyncio.to_thread(subprocess.check_output, command, env={"HOME": os.devnull, **environment}, text=True)
+    assert arn.endswith(":assumed-role/idle/i-2\n")
+
+
+async def test_a_program_that_takes_the_port_gets_no_valid_token(system: System) -> None:
+    await system.start_agent("i-3", fleet="idle")
+    old = read_environment(system, "i-3")
+    await system.kill_agent("i-3")
+    stolen_token = read_token(old)
+    with socket.create_server(("127.0.0.1", urllib.parse.urlsplit(old["AWS_CONTAINER_CREDENTIALS_FULL_URI"]).port)):
+        await system.start_agent("i-3", fleet="idle")
+    assert "deploy.agent.moved" in system.log("i-3")
+    with pytest.raises(FileNotFoundError):
+        read_token(old)
+    new = read_environment(system, "i-3")
+    assert (await request_credentials(new, stolen_token)).status_code == 401
+    assert "no instance profile" in (await request_credentials(new)).text
+
+
+async def test_registering_with_an_unknown_profile_changes_nothing(system: System) -> None:
+    command = Sixfold(system.data_dir)
+    error = await asyncio.to_thread(command.run_failing, "deploy", "register", "i-4", "--profile", "typo", code=2)
+    assert "there is no instance profile 'typo'" in error
+    assert "i-4" not in await asyncio.to_thread(command.run_ok, "deploy", "instances")
 
 
 async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_removed(system: System) -> None:
@@ -169,35 +194,6 @@ async def test_an_instance_gets_its_own_roles_credentials_and_none_once_it_is_re
     assert response.status_code == 403
 
 
-async def test_credentials_are_renewed_at_half_their_time_and_outlast_a_gateway_that_is_away(system: System) -> None:
-    await sixfold(system, "role create renewed --for-instances", "deploy associate-profile renewed i-9")
-    settings, clock = build_settings(system, "i-9"), ShiftedClock()
-    directory = system.data_dir / "tokens-of-i-9"
-    directory.mkdir()
-    async with (
-        credentials_endpoint.serve_credentials(directory, Connection(settings), clock) as endpoint,
-        httpx.AsyncClient(trust_env=False, timeout=HANG_TIMEOUT_S) as http,
-    ):
-        environment = endpoint.build_environment(None)
-        headers = {"Authorization": read_token(environment)}
-
-        async def request_credentials() -> httpx.Response:
-            return await http.get(environment["AWS_CONTAINER_CREDENTIALS_FULL_URI"], headers=headers)
-
-        first = (await request_credentials()).json()["AccessKeyId"]
-        clock.ahead_s = 1700
-        assert (await request_credentials()).json()["AccessKeyId"] == first
-        clock.ahead_s = 1900
-        second = (await request_credentials()).json()["AccessKeyId"]
-        assert second != first
-        os.unlink(settings.credential)
-        clock.ahead_s = 3500
-        assert (await request_credentials()).json()["AccessKeyId"] == second
-        clock.ahead_s = 3700
-        late = await request_credentials()
-        assert (late.status_code, late.json()["code"]) == (503, "ServiceUnavailable")
-
-
 @pytest.fixture
 def open_directory() -> Iterator[Path]:
     """A directory that every user of the machine can reach."""
@@ -206,26 +202,27 @@ def open_directory() -> Iterator[Path]:
         yield Path(name)
 
 
-async def test_a_script_of_another_user_reads_its_token_and_further_users_do_not(
-    system: System, open_directory: Path
-) -> None:
+async def test_only_named_users_have_the_role(system: System, open_directory: Path) -> None:
     if os.geteuid() != 0:
         missing("scripts run as another user only where the agent is root")
-    agent = StateDirectory(open_directory / "agent")
-    agent.create()
-    settings = build_settings(system, "i-1")
-    script = '#!/bin/sh\nwc -c < "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"\n'
-    revision = write_files(agent.revision("group", "deployment") / "archive", {"read.sh": script})
+    directory = open_directory / "agent"
+    await system.start_agent("i-5", "users", options=(f"--directory={directory}", "--role-user=nobody"))
+    await sixfold(system, "role create users --for-instances", "deploy associate-profile users i-5")
 
-    async def run(environment: dict[str, str], user: str) -> str:
-        variables = {"PATH": os.defpath, **environment}
-        with contextlib.closing(hook_script.ScriptLog(open_directory / f"{user}.log")) as log:
-            await hook_script.run(revision, "read.sh", timeout_s=10, environment=variables, user=user, log=log)
-            return log.tail()
+    async def read_token_as(user: str) -> str:
+        files = hooks(AfterInstall='cat "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" >/dev/null')
+        files["appspec.yml"] += f"      runas: {user}\n"
+        return (await system.deploy(f"d-{user}", files, group="users")).status
 
-    async with credentials_endpoint.serve_credentials(agent.tokens, Connection(settings), ShiftedClock()) as endpoint:
-        environment = endpoint.build_environment(hook_script.resolve_user("read.sh", "nobody")[0])
-        assert "[stdout]43" in await run(environment, "nobody")
-        with pytest.raises(hook_script.ScriptError):
-            await run(environment, "daemon")
-    assert list(agent.tokens.iterdir()) == []
+    def can_read(user: str) -> bool:
+        return any(
+            subprocess.run(["test", "-r", path], user=user, extra_groups=[]).returncode == 0
+            for path in directory.glob("role/*.token")
+        )
+
+    assert [await read_token_as("nobody"), await read_token_as("daemon")] == ["Succeeded", "Failed"]
+    assert "--role-user daemon" in "".join(path.read_text() for path in directory.glob("revisions/*/*/logs/*"))
+    assert [can_read("nobody"), can_read("daemon")] == [True, False]
+    await system.kill_agent("i-5")
+    await system.start_agent("i-5", "users", options=(f"--directory={directory}",))
+    assert not can_read("nobody")

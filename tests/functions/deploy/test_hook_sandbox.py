@@ -52,7 +52,7 @@ def run_hook(data_dir: Path, script: str) -> str:
     directory = StateDirectory(get_instance_directory(data_dir, "i-1"))
     directory.create()
     archive = write_files(directory.revision("group", "deployment") / "archive", {"hook.sh": f"#!/bin/sh\n{script}\n"})
-    wrapper = hook_script.build_sandbox(data_dir, directory, archive, {})
+    wrapper = hook_script.build_sandbox(data_dir, directory, archive)
     assert wrapper, sandbox.unavailable_reason()
     command = [*wrapper, str(archive / "hook.sh")]
     completed = subprocess.run(command, cwd=archive, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import os
 import signal
+import socket
 import sys
 import time
 
@@ -32,10 +34,21 @@ def main() -> int:
     for option, help_text in _OPTIONS.items():
         parser.add_argument(option, required=True, help=help_text)
     parser.add_argument("--ca-file", default="", help="file with the gateway's certificate authority (ca.pem)")
+    parser.add_argument(
+        "--role-user",
+        action="append",
+        default=[],
+        metavar="USER",
+        help="a user who has the instance's role, in addition to the agent's own; repeatable",
+    )
+    parser.add_argument(
+        "--region", default="", help="region of AWS's clients (default: AWS_REGION in /etc/environment, or else local)"
+    )
     parser.add_argument("--directory", default="/var/lib/sixfold-agent", help="data directory (default: %(default)s)")
     parser.add_argument("--root", default="/", help="simulate an instance: install files below this directory")
     options = vars(parser.parse_args())
     action = options.pop("action")
+    options["role_users"] = tuple(options.pop("role_user"))
     os.umask(0o022)  # hooks of other users must reach the data directory
     settings = Settings(**options | {name: os.path.realpath(options[name]) for name in ("directory", "root")})
     try:
@@ -56,7 +69,16 @@ def _run(settings: Settings) -> None:
     agent = Agent(settings, log=_log, ready=_on_ready)
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: agent.stop())
-    agent.run()
+    agent.run(on_listening=_notify_systemd)
+
+
+def _notify_systemd() -> None:
+    """Lets systemd start the units that come after the agent. Source: sd_notify(3)."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        if address.startswith("@"):  # the abstract namespace
+            address = f"\0{address[1:]}"
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifier:
+            notifier.sendto(b"READY=1", address)
 
 
 def _on_ready() -> None:

@@ -1,5 +1,7 @@
 """The agent's main process: polls for commands, runs them one at a time, and sends reports and heartbeats.
 
+It also serves the credentials of the instance's role (`credentials_endpoint.py`).
+
 It starts a child process for each command; `runner.py` describes the messages between them. It acts on a command only
 after a child has verified its signature.
 
@@ -19,6 +21,7 @@ import json
 import os
 import queue
 import random
+import re
 import subprocess
 import sys
 import threading
@@ -30,6 +33,8 @@ from typing import Any, Protocol
 from sixfold import platform
 from sixfold.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import json_checksum
+from sixfold_functions.deploy.agent import role_files
+from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsServer
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -165,8 +170,15 @@ def compute_backoff_s(failures: int) -> float:
     return Backoff(BACKOFF_S, BACKOFF_S_MAX, rng=random.SystemRandom(), jitter=EQUAL_JITTER).compute_delay_s(failures)
 
 
-def check_files(settings: Settings) -> None:
-    """Raises StartError if the public key is missing, or if other users can access the credential."""
+def check_settings(settings: Settings) -> None:
+    """Raises StartError for an invalid region or user, a missing public key, or a credential that others can access."""
+    if not re.fullmatch(r"[a-z0-9-]{0,32}", settings.region):
+        raise StartError(f"expected a region such as us-east-1, found {settings.region!r}")
+    for user in settings.role_users:
+        if not re.fullmatch(r"[A-Za-z_][\w.@-]{0,63}", user, re.ASCII):
+            raise StartError(f"expected the name of one user in each --role-user, found {user!r}")
+        if os.geteuid() != 0:
+            raise StartError(f"only an agent that runs as root can give the role to {user}; remove --role-user")
     pem, mode = b"", 0
     with contextlib.suppress(OSError), open(settings.public_key, "rb") as file:
         pem = file.read(4096)
@@ -178,8 +190,12 @@ def check_files(settings: Settings) -> None:
         raise StartError(f"the credential has mode {mode:04o}, expected 0600: chmod 600 {settings.credential}")
 
 
+def _now_s() -> float:
+    return time.time()  # noqa: TID251 (sixfold.clock would import the framework)
+
+
 def _now_ms() -> int:
-    return int(time.time() * 1000)  # noqa: TID251 (sixfold.clock would import the framework)
+    return int(_now_s() * 1000)
 
 
 def _monotonic_s() -> float:
@@ -253,20 +269,21 @@ class Agent:
         self._changed.release()
         return False
 
-    def run(self) -> None:
-        """Runs the agent until its method `stop` is called.
+    def run(self, on_listening: Callable[[], None] = lambda: None) -> None:
+        """Runs the agent until its method `stop` is called. Calls `on_listening` once programs can request the role.
 
         Raises StartError, and OSError if the journal cannot be written.
         """
-        check_files(self._settings)
-        with self._lock_directory():
+        check_settings(self._settings)
+        with self._lock_directory(), self._listen():
             self._recover()
             threads = [
                 threading.Thread(target=self._guard, args=(loop,), daemon=True)
-                for loop in (self._work, self._deliver, self._poll)
+                for loop in (self._work, self._deliver, self._poll, self._credentials_server.serve)
             ]
             for thread in threads:
                 thread.start()
+            on_listening()
             error = self._ended.get()
             with self._changed:
                 self._stopping = True
@@ -300,6 +317,29 @@ class Agent:
             file.flush()
             yield
 
+    @contextlib.contextmanager
+    def _listen(self) -> Iterator[None]:
+        """Opens the credentials endpoint on the port of the last run, and writes the files that name it."""
+        last_port = role_files.read_port(self._settings)
+        self._credentials_server = CredentialsServer(last_port, self._connection.fetch_credentials, _now_s)
+        with contextlib.closing(self._credentials_server):
+            endpoint = self._credentials_server.endpoint
+            if last_port not in (0, endpoint.port):
+                message = "another program has the port for the role's credentials; restart the services that use them"
+                self._log("warning", message, action="deploy.agent.moved", old_port=last_port, port=endpoint.port)
+            self._role_files = role_files.RoleFiles(self._settings, endpoint)
+            self._role_files.reset()
+            self._update_role_files()
+            yield
+
+    def _update_role_files(self) -> None:
+        try:
+            self._role_files.update()
+        except GatewayError:
+            pass  # the next poll fails for the same reason, and logs it
+        except OSError as error:
+            self._log("warning", "cannot write the role's files", action="deploy.agent.role-failed", reason=str(error))
+
     def _recover(self) -> None:
         """Reads the journal. Reports a failure for each command that the agent's previous run did not finish."""
         try:
@@ -325,6 +365,7 @@ class Agent:
         while not self._stopping:
             try:
                 envelopes, role, deleted_ids = self._connection.poll_commands(after, wait_s, self._list_groups())
+                self._update_role_files()
                 if not wait_s:  # the first poll returns at once, and the gateway has then enrolled the instance
                     wait_s = LONG_POLL_S
                     self._ready()
@@ -370,7 +411,9 @@ class Agent:
             if command and self._journal.has_handled(command):
                 return
         self._log("info", "received a command", action="deploy.agent.received")
-        request = {"settings": self._settings, "envelope": envelope, "role": role}
+        self._credentials_server.clear_cache()  # the instance may have got another profile for this deployment
+        endpoint = self._credentials_server.endpoint if role else None
+        request = {"settings": self._settings, "envelope": envelope, "endpoint": endpoint}
         child = _Child(request)
         responses = child.receive()
         if not responses:

@@ -1,205 +1,151 @@
-"""Serves credentials of the instance's role to the scripts of a command, as AWS SDKs expect.
+"""Serves credentials of the instance's role on loopback, as AWS's SDKs expect, for as long as the agent runs.
 
-The endpoint listens on loopback and requires the command's token, which is in files that only the scripts' users can
-read. Endpoint and token exist only during the command. The agent requests credentials from the gateway when a script
-first asks for them.
+A request needs the token that `role_files` gives to the users who have the role. Each start of the agent replaces the
+token, because another program may have listened on the port in the meantime. Credentials stay in memory.
 
 Source: AWS SDKs and Tools Reference Guide, "Container credential provider".
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hmac
+import http.client
+import io
+import json
 import os
-import secrets
-from collections.abc import AsyncIterator
-from pathlib import Path
+import socket
+import threading
+from collections.abc import Callable
+from http import HTTPStatus
 
-import h11
-import msgspec
+from sixfold_functions.deploy.agent.gateway_client import RejectedError, UnreachableError
+from sixfold_functions.deploy.agent.role_files import PATH, Endpoint
 
-from sixfold import clock as clocks
-from sixfold.single_flight import SingleFlightLock
-from sixfold_functions.deploy.agent import messages
-from sixfold_functions.deploy.agent.gateway_client import REGION, Connection, RejectedError, UnreachableError
-
+REUSE_S = 10.0
+"""How long credentials are given to further requests. A changed profile or a revocation takes effect after this time."""
 REQUEST_TIMEOUT_S = 10.0
-"""Timeout for receiving a request."""
-RENEWAL_RETRY_S = 5.0
-"""Pause after a failed renewal, so that waiting requests get the old credentials immediately."""
+"""Timeout for the next bytes of a request."""
 REQUEST_BYTES_MAX = 16 * 1024
 CONNECTIONS_MAX = 64
-"""Maximum number of open connections. Any local user can connect, and the agent must not run out of file descriptors."""
-_PATH = b"/credentials"
+"""Maximum number of connections that have not sent a request yet, and also of those that wait for the gateway."""
 
 
-class CredentialsEndpoint:
-    """An HTTP endpoint from which deployment scripts get the credentials of the instance's IAM role.
+class CredentialsServer:
+    """The HTTP server from which programs on an instance get the credentials of its role."""
 
-    It serves the scripts of one command that the agent runs.
-    """
+    def __init__(self, port: int, fetch: Callable[[], bytes], now: Callable[[], float]) -> None:
+        """Listens on `port`, or on a free port if that one is 0 or in use. Raises OSError.
 
-    def __init__(self, directory: Path, connection: Connection, clock: clocks.Clock) -> None:
-        self._directory = directory
-        self._connection = connection
-        self._clock = clock
-        self._token = secrets.token_urlsafe(32)
-        self._refresh_lock = SingleFlightLock()
-        self._credentials: messages.InstanceCredentials | None = None
-        self._renew_at_s = 0.0
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.port = 0
-
-    def build_environment(self, uid: int | None) -> dict[str, str]:
-        """Returns the environment variables that give AWS SDKs the URL, the region and the source of credentials.
-
-        Also writes this endpoint's access token to a file for the Unix user `uid` (None: the agent's own user).
+        `fetch` requests credentials from the gateway, and `now` returns the time in seconds.
         """
-        path = self._directory / f"{os.geteuid() if uid is None else uid}"
-        if not path.exists():
-            with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-                file.write(self._token)
-                if uid is not None:
-                    os.fchown(file.fileno(), uid, -1)
-        url = self._connection.url()
-        return {
-            **(self._write_ca_bundle() if url.startswith("https:") else {}),
-            "AWS_CONTAINER_CREDENTIALS_FULL_URI": f"http://127.0.0.1:{self.port}{_PATH.decode()}",
-            "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": str(path.resolve()),
-            "AWS_ENDPOINT_URL": url,
-            "AWS_REGION": REGION,
-            "AWS_DEFAULT_REGION": REGION,
-            # AWS SDKs prefer the keys in a user's own files to those of a role, so hide these files.
-            "AWS_CONFIG_FILE": os.devnull,
-            "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-        }
-
-    def _write_ca_bundle(self) -> dict[str, str]:
-        """Copies the agent's `--ca-file` to where the scripts of all users can read it. Returns its variable."""
-        ca_pem = self._connection.read_ca()
-        if not ca_pem:
-            return {}
-        path = self._directory / "ca.pem"
-        if not path.exists():
-            path.write_text(ca_pem)
-            path.chmod(0o644)
-        return {"AWS_CA_BUNDLE": str(path.resolve())}
-
-    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serves a new connection, or closes it if there are too many."""
-        if len(self._tasks) >= CONNECTIONS_MAX:
-            writer.close()
-            return
-        task = asyncio.create_task(self._serve(reader, writer), name="deploy.agent.credentials")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def close(self) -> None:
-        """Cancels all open requests."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        http = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                request = await _read_request(http, reader)
-            status, body = await self._respond(request)
-            headers = [
-                ("Content-Type", "application/json"),
-                ("Content-Length", str(len(body))),
-                ("Connection", "close"),
-            ]
-            head = http.send(h11.Response(status_code=status, headers=[*headers, ("Cache-Control", "no-store")]))
-            writer.write((head or b"") + body)
-            await writer.drain()
-        except (h11.RemoteProtocolError, TimeoutError, OSError):
-            pass  # invalid HTTP, a timeout or a lost connection: there is no client to respond to
-        finally:
-            writer.close()
+            self._listener = socket.create_server(("127.0.0.1", port))
+        except OSError:
+            self._listener = socket.create_server(("127.0.0.1", 0))
+        self.endpoint = Endpoint(self._listener.getsockname()[1], os.urandom(32).hex())
+        self._fetch = fetch
+        self._now = now
+        self._is_closed = False
+        self._cached: tuple[float, bytes] | None = None
+        """The time at which credentials arrived, and their JSON."""
+        self._fetch_lock = threading.Lock()
+        self._fetch_slots = threading.Semaphore(CONNECTIONS_MAX)
+        self._unauthenticated: list[socket.socket] = []
+        """The connections whose requests are being read, oldest first."""
+        self._unauthenticated_lock = threading.Lock()
 
-    async def _respond(self, request: h11.Request) -> tuple[int, bytes]:
-        token = dict(request.headers).get(b"authorization", b"")
-        if not hmac.compare_digest(token, self._token.encode()):
-            return _build_error_response(
-                401,
-                "AccessDenied",
-                "missing or wrong token; send the content of AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE as Authorization header",
+    def serve(self) -> None:
+        """Accepts connections until `close` is called. Raises OSError."""
+        while True:
+            try:
+                connection, _ = self._listener.accept()
+            except OSError:
+                if self._is_closed:
+                    return
+                raise
+            with self._unauthenticated_lock:
+                # Any local user can connect. Closing the oldest connection keeps idle ones from blocking the role.
+                if len(self._unauthenticated) >= CONNECTIONS_MAX:
+                    with contextlib.suppress(OSError):
+                        self._unauthenticated.pop(0).shutdown(socket.SHUT_RDWR)
+                self._unauthenticated.append(connection)
+            threading.Thread(target=self._handle, args=(connection,), daemon=True).start()
+
+    def close(self) -> None:
+        """Stops listening."""
+        self._is_closed = True
+        with contextlib.suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+        self._listener.close()
+
+    def clear_cache(self) -> None:
+        """Makes the next request get new credentials."""
+        self._cached = None
+
+    def _handle(self, connection: socket.socket) -> None:
+        # After invalid HTTP, a timeout or a lost connection, there is no client to respond to.
+        with connection, contextlib.suppress(OSError, http.client.HTTPException):
+            try:
+                head = _read_head(connection)
+            finally:
+                with self._unauthenticated_lock, contextlib.suppress(ValueError):
+                    self._unauthenticated.remove(connection)
+            status, body = self._respond(head)
+            response_head = (
+                f"HTTP/1.1 {status.value} {status.phrase}\r\n"
+                "Content-Type: application/json\r\n"
+                f"Content-Length: {len(body)}\r\n"
+                "Cache-Control: no-store\r\n"
+                "Connection: close\r\n\r\n"
             )
-        if (request.method, request.target) != (b"GET", _PATH):
-            return _build_error_response(404, "NotFound", f"expected GET {_PATH.decode()}")
+            connection.sendall(response_head.encode() + body)
+
+    def _respond(self, head: bytes) -> tuple[HTTPStatus, bytes]:
+        request_line, _, header_lines = head.partition(b"\r\n")
+        token = str(http.client.parse_headers(io.BytesIO(header_lines)).get("Authorization", ""))
+        if not hmac.compare_digest(token.encode(errors="replace"), self.endpoint.token.encode()):
+            message = (
+                "missing or wrong token; send the current content of AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE as "
+                "Authorization header"
+            )
+            return HTTPStatus.UNAUTHORIZED, _encode_error("AccessDenied", message)
+        if request_line.split()[:2] != [b"GET", PATH.encode()]:
+            return HTTPStatus.NOT_FOUND, _encode_error("NotFound", f"expected GET {PATH}")
         try:
-            return 200, msgspec.json.encode(await self._get_credentials())
+            return HTTPStatus.OK, self._get_credentials()
         except RejectedError as error:
-            return _build_error_response(403, "AccessDenied", str(error))
+            return HTTPStatus.FORBIDDEN, _encode_error("AccessDenied", str(error))
         except UnreachableError as error:
-            return _build_error_response(503, "ServiceUnavailable", str(error))
+            return HTTPStatus.SERVICE_UNAVAILABLE, _encode_error("ServiceUnavailable", str(error))
 
-    async def _get_credentials(self) -> messages.InstanceCredentials:
-        """Returns cached credentials, or new ones after half of their lifetime.
-
-        If the gateway is unavailable, returns the old ones until they expire.
-        """
-        async with self._refresh_lock:
-            now_s = self._clock.now()
-            if self._credentials is None or now_s >= self._renew_at_s:
-                try:
-                    self._credentials = await asyncio.to_thread(self._request_credentials)
-                except UnreachableError:
-                    if self._credentials is None or now_s >= self._credentials.expiration.timestamp():
-                        raise
-                    retry_at_s = self._clock.now() + RENEWAL_RETRY_S
-                    self._renew_at_s = min(retry_at_s, self._credentials.expiration.timestamp())
-                else:
-                    self._renew_at_s = (now_s + self._credentials.expiration.timestamp()) / 2
-            return self._credentials
-
-    def _request_credentials(self) -> messages.InstanceCredentials:
+    def _get_credentials(self) -> bytes:
+        if not self._fetch_slots.acquire(blocking=False):
+            raise UnreachableError(f"{CONNECTIONS_MAX} requests already wait for the gateway")
         try:
-            return msgspec.json.decode(self._connection.fetch_credentials(), type=messages.InstanceCredentials)
-        except msgspec.DecodeError as error:
-            raise UnreachableError(f"the gateway sent an invalid response: {error}") from error
+            with self._fetch_lock:
+                if (cached := self._cached) is not None:
+                    fetched_at_s, credentials = cached
+                    if 0 <= self._now() - fetched_at_s < REUSE_S:
+                        return credentials
+                credentials = self._fetch()
+                self._cached = self._now(), credentials
+                return credentials
+        finally:
+            self._fetch_slots.release()
 
 
-@contextlib.asynccontextmanager
-async def serve_credentials(
-    directory: Path, connection: Connection, clock: clocks.Clock
-) -> AsyncIterator[CredentialsEndpoint]:
-    """Runs the local HTTP endpoint that gives AWS credentials to deployment scripts, during the `with` block.
-
-    Token files are created in `directory`; old ones are deleted first.
-    """
-    _delete_tokens(directory)
-    endpoint = CredentialsEndpoint(directory, connection, clock)
-    server = await asyncio.start_server(endpoint.accept, "127.0.0.1", 0, limit=REQUEST_BYTES_MAX)
-    endpoint.port = server.sockets[0].getsockname()[1]
-    try:
-        yield endpoint
-    finally:
-        server.close()
-        await endpoint.close()
-        _delete_tokens(directory)
+def _read_head(connection: socket.socket) -> bytes:
+    """Reads a request up to the end of its headers. Raises OSError."""
+    connection.settimeout(REQUEST_TIMEOUT_S)
+    head = b""
+    while b"\r\n\r\n" not in head:
+        chunk = connection.recv(REQUEST_BYTES_MAX)
+        head += chunk
+        if not chunk or len(head) > REQUEST_BYTES_MAX:
+            raise ConnectionError("the request is incomplete or too long")
+    return head
 
 
-def _delete_tokens(directory: Path) -> None:
-    """Deletes the files in `directory`, which hold the tokens for the credentials endpoint."""
-    for path in directory.iterdir():
-        path.unlink()
-
-
-async def _read_request(http: h11.Connection, reader: asyncio.StreamReader) -> h11.Request:
-    """Reads the head of a request. Raises RemoteProtocolError if the client sends none."""
-    while True:
-        event = http.next_event()
-        if isinstance(event, h11.Request):
-            return event
-        if event is not h11.NEED_DATA:
-            raise h11.RemoteProtocolError("the connection ended before a request")
-        http.receive_data(await reader.read(REQUEST_BYTES_MAX))
-
-
-def _build_error_response(status: int, code: str, message: str) -> tuple[int, bytes]:
-    return status, msgspec.json.encode({"code": code, "message": message})
+def _encode_error(code: str, message: str) -> bytes:
+    return json.dumps({"code": code, "message": message}).encode()

@@ -88,7 +88,7 @@ class Connection:
             raise UnreachableError(f"the gateway sent an invalid response: {error!r}") from error
 
     def fetch_credentials(self) -> bytes:
-        """Requests new credentials for the role of this instance. Returns `InstanceCredentials` as JSON."""
+        """Requests new credentials for the role of this instance. Returns the JSON that AWS's SDKs expect."""
         with self._request("POST", "/identity/instance-credentials") as response:
             return _read(response, RESPONSE_BYTES_MAX)
 

@@ -174,9 +174,7 @@ async def run(
         raise ScriptError("ScriptFailed", name, f"failed with {exit_description}{last_output and f': {last_output}'}")
 
 
-def build_sandbox(
-    data_dir: Path, directory: StateDirectory, archive: Path, environment: Mapping[str, str]
-) -> tuple[str, ...]:
+def build_sandbox(data_dir: Path, directory: StateDirectory, archive: Path) -> tuple[str, ...]:
     """Returns the command prefix that runs a script in a sandbox, which hides `data_dir`; empty if there is no sandbox.
 
     The script can write to `archive` (the directory with the revision's files), and to the instance's root, home and
@@ -193,13 +191,10 @@ def build_sandbox(
         )
     for path in (directory.home, directory.temporary):
         path.mkdir(mode=0o700, exist_ok=True)
-    token = environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
-    # The CA is beside the token. AWS_CA_BUNDLE is not used here, because a deployment can set it to any path.
-    aws_files = [Path(token), Path(token).with_name("ca.pem")] if token else []
     return build_wrapper(
         data_dir,
         directory.temporary,
-        readable=[path for path in aws_files if path.exists()],
+        readable=[directory.role],
         writable=[archive, directory.root, directory.home],
         survives_parent=True,
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 from typing import Annotated, Literal
 
 import msgspec
@@ -37,22 +36,6 @@ class Commands(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the instance has a profile. If so, its scripts get credentials for the role."""
     deleted_groups: list[str] = []
     """Those of the ids in the poll's parameter `groups` whose groups were deleted. The agent deletes their revisions."""
-
-
-class InstanceCredentials(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Response to `POST /identity/instance-credentials`.
-
-    The format is that of AWS's container credentials endpoint.
-    """
-
-    access_key_id: str
-    secret_access_key: str
-    token: str
-    expiration: datetime.datetime
-    role_arn: str
-
-    def __repr__(self) -> str:
-        return f"InstanceCredentials({self.access_key_id}, expiration={self.expiration})"
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -16,7 +16,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,14 +29,12 @@ from sixfold_functions.deploy import signed_command
 from sixfold_functions.deploy.agent import hook_script, installer, login, messages
 from sixfold_functions.deploy.agent.agent import compute_backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
+from sixfold_functions.deploy.agent.role_files import Endpoint, RoleFiles
 from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, to_safe_name
 from sixfold_functions.deploy.revision import appspec, bundle
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.sandbox import search_path
-
-if TYPE_CHECKING:
-    from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsEndpoint
 
 DOWNLOAD_S_MAX = 600
 """Time limit of DownloadBundle, including retries."""
@@ -53,8 +51,8 @@ class StoppedError(SixfoldError):
 class _Request(msgspec.Struct, frozen=True):
     settings: Settings
     envelope: messages.Envelope
-    role: bool
-    """Whether the instance had a role when the command arrived."""
+    endpoint: Endpoint | None
+    """The agent's credentials endpoint; None if the instance had no role when the command arrived."""
     accepted: bool = False
     """Whether the agent has accepted the command earlier. It has waited since then, and may have expired."""
 
@@ -69,13 +67,13 @@ class _Job(NamedTuple):
 class _Runner:
     """Executes a verified command on this instance."""
 
-    def __init__(self, command: Command, settings: Settings, clock: clocks.Clock) -> None:
+    def __init__(self, command: Command, settings: Settings, endpoint: Endpoint | None, clock: clocks.Clock) -> None:
         self._command = command
         self._data_dir = settings.data_dir
         self._directory = StateDirectory(Path(settings.directory), Path(settings.root))
         self._connection = Connection(settings)
         self._clock = clock
-        self._endpoint: CredentialsEndpoint | None = None
+        self._role_files = RoleFiles(settings, endpoint) if endpoint else None
         self._group_id = to_safe_name(command.group_id)
         self._revision = self._directory.revision(self._group_id, command.deployment_id)
         self._interruptible: asyncio.Future[None] | None = None
@@ -87,7 +85,7 @@ class _Runner:
             self._interruptible.cancel()
         self._stop_reason = self._stop_reason or reason
 
-    async def run(self, *, role: bool) -> messages.Report:
+    async def run(self) -> messages.Report:
         """Runs the command's lifecycle events in order, until one fails.
 
         Each event gives a report. The last report is returned, and the earlier ones are sent to the parent process.
@@ -95,16 +93,7 @@ class _Runner:
         self._directory.create()
         # The process of an agent that was killed may not have ended yet.
         await asyncio.to_thread(FileLock(self._directory.path / "command.lock").acquire, wait=True)
-        async with contextlib.AsyncExitStack() as stack:
-            log = stack.enter_context(
-                contextlib.closing(hook_script.ScriptLog(self._revision / "logs" / "scripts.log"))
-            )
-            if role:
-                from sixfold_functions.deploy.agent.credentials_endpoint import serve_credentials
-
-                self._endpoint = await stack.enter_async_context(
-                    serve_credentials(self._directory.tokens, self._connection, self._clock)
-                )
+        with contextlib.closing(hook_script.ScriptLog(self._revision / "logs" / "scripts.log")) as log:
             for event in self._command.events:
                 report = await self._run_event(event, log)
                 if report.status == "Failed" or event == self._command.events[-1]:
@@ -182,12 +171,10 @@ class _Runner:
         if self._data_dir and script.runas is not None:
             log.write_line(f"[agent]runas: {script.runas} has no effect on an instance that `sixfold up` starts")
             script = dataclasses.replace(script, runas=None)
-        environment = self._build_environment(event, script)
+        environment = self._build_environment(event, script, log)
         if self._data_dir:
             environment["HOME"] = str(self._directory.home)
-            sandbox = await asyncio.to_thread(
-                hook_script.build_sandbox, Path(self._data_dir), self._directory, archive, environment
-            )
+            sandbox = await asyncio.to_thread(hook_script.build_sandbox, Path(self._data_dir), self._directory, archive)
         if script.variables is not None:
             temporary = self._directory.temporary if sandbox else None
             await hook_script.run_playbook(
@@ -204,16 +191,16 @@ class _Runner:
             sandbox=sandbox,
         )
 
-    def _build_environment(self, event: str, script: appspec.Script) -> dict[str, str]:
+    def _build_environment(self, event: str, script: appspec.Script, log: hook_script.ScriptLog) -> dict[str, str]:
         """Returns the whole environment of a script. Of the agent's own variables, only PATH is included."""
-        command, uid = self._command, hook_script.resolve_user(script.location, script.runas)[0]
+        command = self._command
         return {
             "PATH": search_path(),
             "LANG": "C.UTF-8",
             **({} if self._data_dir else login.read_environment_file(self._directory.root / "etc" / "environment")),
             **login.build_user_environment(script.runas),
             **command.environment,
-            **(self._endpoint.build_environment(uid) if self._endpoint else {}),
+            **self._build_role_environment(script.runas, log),
             "LIFECYCLE_EVENT": event,
             "DEPLOYMENT_ID": command.deployment_id,
             "APPLICATION_NAME": command.application,
@@ -223,6 +210,15 @@ class _Runner:
             "INSTANCE_ID": command.instance,
             "INSTANCE_ROOT": str(self._directory.root.resolve()),
         }
+
+    def _build_role_environment(self, user: str | None, log: hook_script.ScriptLog) -> dict[str, str]:
+        if self._role_files is None:
+            return {}
+        self._role_files.update()  # an earlier script may have created a user
+        environment = self._role_files.build_environment(user)
+        if not environment:
+            log.write_line(f"[agent]{user} does not have the instance's role; the agent's --role-user {user} gives it")
+        return environment
 
     async def _download(self) -> None:
         path = self._revision / f"{to_safe_name(self._command.artifact)}.tar.gz"
@@ -287,7 +283,7 @@ def _receive() -> bytes:
     return line
 
 
-async def _run(runner: _Runner, *, role: bool) -> None:
+async def _run(runner: _Runner) -> None:
     loop = asyncio.get_running_loop()
 
     def listen() -> None:
@@ -296,7 +292,7 @@ async def _run(runner: _Runner, *, role: bool) -> None:
 
     threading.Thread(target=listen, daemon=True).start()
     try:
-        _send(await runner.run(role=role))
+        _send(await runner.run())
     except (SixfoldError, OSError) as error:  # the agent's directory cannot be written
         _send({"rejected": f"the agent cannot run the command: {error}"[:_MESSAGE_CHARS_MAX]})
     os._exit(0)  # a download that was stopped may still run in its thread
@@ -318,7 +314,7 @@ def main() -> None:
         return
     _send({"rejected": ""})
     _receive()
-    asyncio.run(_run(_Runner(command, request.settings, clock), role=request.role))
+    asyncio.run(_run(_Runner(command, request.settings, request.endpoint, clock)))
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import structlog
@@ -15,6 +16,9 @@ from sixfold.tls import trust
 from sixfold_functions.deploy import registration, signed_command
 from sixfold_functions.deploy.agent.agent import Agent, Log, StartError
 from sixfold_functions.deploy.agent.settings import Settings
+
+REGION_VARIABLE = "SIXFOLD_DEPLOY_REGION"
+"""Region of AWS's clients on the instances that run on the system's machine; `local` by default."""
 
 
 def get_instance_directory(data_dir: Path, instance: str) -> Path:
@@ -34,6 +38,7 @@ def build_settings(data_dir: Path, instance: str) -> Settings:
         ca_file=str(trust.get_bundle_path(data_dir)),
         root=str(get_instance_directory(data_dir, instance) / "root"),
         data_dir=str(data_dir),
+        region=os.environ.get(REGION_VARIABLE, ""),
     )
 
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Settings(NamedTuple):
-    """Settings of one agent. All are text, because the agent passes them to its child processes as JSON."""
+    """Settings of one agent. It passes them to its child processes as JSON."""
 
     instance: str
     """Name of the instance, and of its credential."""
@@ -24,3 +24,7 @@ class Settings(NamedTuple):
     """The directory that is `/` for the paths of an AppSpec. Only a simulated instance has another one."""
     data_dir: str = ""
     """Data directory of the system if the system runs on this machine. Scripts run in a sandbox without access to it."""
+    role_users: tuple[str, ...] = ()
+    """The users who have the instance's role, in addition to the agent's own. They need not exist yet."""
+    region: str = ""
+    """Region of AWS's clients that use the role. By default that in /etc/environment, or else `local`."""

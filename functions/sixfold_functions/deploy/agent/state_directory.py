@@ -1,7 +1,7 @@
 """Data directory of the agent: the revisions, and what was installed.
 
 If the agent runs as root, scripts can run as other users (`runas`). These users can then traverse the directories down
-to a revision's `archive/` and to `tokens/`, but not list them. A simulated instance has its file system in `root/`.
+to a revision's `archive/` and to `role/`, but not list them. A simulated instance has its file system in `root/`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from pathlib import Path
 from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files.state_file import StateFile
+from sixfold_functions.deploy.agent import role_files
 
 REVISIONS_MAX = 5
 """Number of revisions kept per group; the same as in CodeDeploy's agent (`max_revisions`)."""
@@ -75,7 +76,7 @@ class StateDirectory:
     def __init__(self, path: Path, root: Path | None = None) -> None:
         self.path = path
         self.root = root or path / "root"
-        self.tokens = path / "tokens"
+        self.role = path / role_files.DIRECTORY
         self.home = path / "home"
         self.temporary = path / "tmp"
         self._instructions = path / "instructions"
@@ -87,7 +88,7 @@ class StateDirectory:
         self.path.mkdir(mode=mode, parents=True, exist_ok=True)
         self.root.mkdir(parents=True, exist_ok=True)
         self._instructions.mkdir(mode=0o700, exist_ok=True)
-        for path in (self.tokens, self._revisions):
+        for path in (self.role, self._revisions):
             path.mkdir(mode=mode, exist_ok=True)
 
     def revision(self, group_id: str, deployment_id: str) -> Path:

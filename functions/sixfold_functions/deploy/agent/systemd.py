@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from sixfold.files import private_files
-from sixfold_functions.deploy.agent.agent import StartError, check_files
+from sixfold_functions.deploy.agent.agent import StartError, check_settings
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError
 from sixfold_functions.deploy.agent.settings import Settings
 
@@ -26,7 +26,8 @@ Wants=network-online.target
 After=network-online.target
 
 [Service]
-Type=exec
+# Units with After=sixfold-agent.service start when they can get the instance's role.
+Type=notify
 ExecStart={command}
 Restart=always
 RestartSec=5
@@ -52,7 +53,7 @@ def install(settings: Settings) -> None:
         raise StartError("found no systemctl; let this machine's service manager run the command without `install`")
     if not settings.gateway.startswith(("http://", "https://")):
         raise StartError(f"expected a URL in --gateway, found {settings.gateway!r}")
-    check_files(settings)
+    check_settings(settings)
     try:
         Connection(settings).poll_commands(-1, 0, [])
         private_files.make_directory(CONFIGURATION_DIRECTORY)
@@ -75,7 +76,9 @@ def install(settings: Settings) -> None:
 
 
 def _build_unit(settings: Settings) -> str:
-    options = [f"--{name.replace('_', '-')}={value}" for name, value in settings._asdict().items() if value]
+    values = settings._replace(role_users=())._asdict()
+    options = [f"--{name.replace('_', '-')}={value}" for name, value in values.items() if value]
+    options += [f"--role-user={user}" for user in settings.role_users]
     words = [sys.executable, "-P", "-m", "sixfold_functions.deploy.agent", *options]
     # systemd reads strings with the escapes of C, and expands % and $ in them.
     command = " ".join(json.dumps(word, ensure_ascii=False) for word in words)

@@ -14,7 +14,6 @@ from sixfold.errors import UsageError
 from sixfold.process import Process
 from sixfold.tls import trust
 from sixfold_functions.deploy import catalog, client
-from sixfold_functions.deploy.cli import shared
 
 app = typer.Typer()
 InstanceArgument = Annotated[str, typer.Argument(help="Name of the instance.")]
@@ -67,7 +66,7 @@ async def instances(process: Process) -> Result:
     return Result(rows, output.fit(view))
 
 
-@command(app, events=shared.EVENTS)
+@command(app)
 async def register(
     process: Process,
     instance: InstanceArgument,
@@ -76,8 +75,9 @@ async def register(
         list[str] | None,
         typer.Option(help="KEY=VALUE. `Address` is its IP address for load balancers, `Zone` its zone. Repeatable."),
     ] = None,
+    profile: Annotated[str, typer.Option(help="Its instance profile. Default: the current one.")] = "",
 ) -> Result:
-    """Register an instance, or change its fleet or tags.
+    """Register an instance, or change its fleet, tags or instance profile.
 
     Creates the credential that the instance's agent needs. A registered instance keeps its credential.
 
@@ -86,9 +86,14 @@ async def register(
     from sixfold_functions.deploy import signed_command
     from sixfold_functions.deploy.api import service
     from sixfold_functions.deploy.api.instances import register_agent
+    from sixfold_functions.iam.client import associate_profile, require_profile
 
+    if profile:
+        await require_profile(process, profile)
     tags = [{"Key": key, "Value": value} for key, value in parse_tags(tag or ()).items()]
     credential = await service.call_local(process, register_agent, name=instance, fleet=fleet, tags=tags)
+    if profile:
+        await associate_profile(process, profile, [instance])
     public_key = signed_command.ensure_key_pair(process.data_dir)
     fleet = (await catalog.read(process)).instances[instance].fleet
     summary = {"instance": instance, "fleet": fleet, "credential": str(credential), "public_key": str(public_key)}
@@ -133,7 +138,7 @@ async def associate(
 ) -> Result:
     """Associate an instance profile with instances.
 
-    In later deployments, the scripts on these instances get credentials for the role in the profile.
+    Scripts and services on these instances then get credentials for the role in the profile.
 
     Example:  sixfold deploy associate-profile web i-1 i-2 i-3
     """

@@ -1,0 +1,98 @@
+"""The files and the server through which programs find an instance's role, without a gateway."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import httpx
+import pytest
+from tests.support.timeouts import HANG_TIMEOUT_S
+
+from sixfold_functions.deploy.agent import agent, credentials_endpoint, role_files
+from sixfold_functions.deploy.agent.gateway_client import UnreachableError
+from sixfold_functions.deploy.agent.settings import Settings
+from sixfold_functions.iam import policy_check
+
+ENDPOINT = role_files.Endpoint(1, "token")
+
+
+@contextlib.contextmanager
+def run_server(fetch: Callable[[], bytes], now: Callable[[], float]) -> Iterator[role_files.Endpoint]:
+    server = credentials_endpoint.CredentialsServer(0, fetch, now)
+    thread = threading.Thread(target=server.serve)
+    thread.start()
+    try:
+        yield server.endpoint
+    finally:
+        server.close()
+        thread.join()
+
+
+def get(endpoint: role_files.Endpoint) -> httpx.Response:
+    url = f"http://127.0.0.1:{endpoint.port}/credentials"
+    return httpx.get(url, headers={"Authorization": endpoint.token}, trust_env=False, timeout=HANG_TIMEOUT_S)
+
+
+def test_credentials_are_reused_for_ten_seconds_and_failures_are_not() -> None:
+    fetch = mock.Mock(side_effect=[b"1", UnreachableError("away"), b"2", b"3"])
+    now = mock.Mock()
+    with run_server(fetch, now) as endpoint:
+        for now.return_value, expected in ((100, "1"), (109, "1"), (110, "away"), (110, "2"), (50, "3")):
+            response = get(endpoint)
+            assert (response.text if response.is_success else response.json()["message"]) == expected
+
+
+def test_idle_connections_do_not_block_the_role() -> None:
+    with run_server(lambda: b"1", lambda: 0) as endpoint, contextlib.ExitStack() as stack:
+        connections = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", endpoint.port), HANG_TIMEOUT_S))
+            for _ in range(credentials_endpoint.CONNECTIONS_MAX + 1)
+        ]
+        assert get(endpoint).text == "1"
+        assert connections[0].recv(1) == b""
+
+
+def build_settings(directory: Path, **changes: Any) -> Settings:
+    return Settings("i-1", "http://gateway", str(directory), "unused", "unused", root=str(directory))._replace(
+        **changes
+    )
+
+
+@pytest.mark.parametrize(
+    ("option", "machine", "expected"),
+    [("", "", "local"), ("", "AWS_DEFAULT_REGION=eu-west-1", "eu-west-1"), ("us-east-1", "AWS_REGION=a", "us-east-1")],
+)
+def test_the_region_is_that_of_the_agent_or_the_machine(
+    tmp_path: Path, option: str, machine: str, expected: str
+) -> None:
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc" / "environment").write_text(machine)
+    environment = role_files.RoleFiles(build_settings(tmp_path, region=option), ENDPOINT).build_environment(None)
+    assert environment["AWS_REGION"] == environment["AWS_DEFAULT_REGION"] == expected
+
+
+def test_the_ca_bundle_trusts_the_gateway_and_what_the_machine_trusts(tmp_path: Path) -> None:
+    machine_bundle = ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"
+    (tmp_path / "ca.pem").write_text("the gateway's")
+    files = role_files.RoleFiles(build_settings(tmp_path, gateway="https://a", ca_file=f"{tmp_path}/ca.pem"), ENDPOINT)
+    files.reset()
+    files.update()
+    bundle = Path(files.build_environment(None)["AWS_CA_BUNDLE"]).read_bytes()
+    assert bundle == b"the gateway's\n" + Path(machine_bundle).read_bytes()
+
+
+@pytest.mark.parametrize("changes", [{"region": "US East"}, {"role_users": ("a,b",)}, {"role_users": ("../a",)}])
+def test_an_invalid_region_or_user_is_rejected(tmp_path: Path, changes: dict[str, Any]) -> None:
+    with pytest.raises(agent.StartError, match="expected"):
+        agent.check_settings(build_settings(tmp_path, **changes))
+
+
+def test_the_role_has_an_endpoint_for_each_service_of_the_gateway() -> None:
+    assert role_files.SERVICES == policy_check.SERVICES
