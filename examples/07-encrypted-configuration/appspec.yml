@@ -1,14 +1,13 @@
-# The settings travel sealed; the script opens them on the instance, with the instance's own role.
 version: 0.0
 os: linux
-
 files:
-  - source: settings.sealed
-    destination: /srv/greeter
-
-file_exists_behavior: OVERWRITE
-
+  - {source: app, destination: /srv/greeter}
+  - {source: secrets.yaml, destination: /srv/greeter}
+  - {source: greeter.service, destination: /etc/systemd/system}
 hooks:
-  AfterInstall:
-    - location: scripts/open_settings.py
-      timeout: 60
+  BeforeInstall:
+    - location: scripts/create_user.sh
+  ApplicationStart:
+    - location: scripts/start.sh
+  ValidateService:
+    - {location: scripts/validate.sh, timeout: 120}

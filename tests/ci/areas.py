@@ -14,7 +14,7 @@ PATTERNS = {
     "mysql": "functions/mysql/* faults/test_database.py models/test_failover.py",
     "volume": "functions/volume/* simulation/* faults/*",
     "delivery": """functions/git/* functions/pipeline/* functions/deploy/* delivery/* retries/* bench/test_git.py
-        clients/test_delivery.py integration/test_ci_tools.py""",
+        clients/test_delivery.py clients/test_push_to_service.py integration/test_ci_tools.py""",
     "keys": "functions/kms/* functions/iam/* functions/policy/* functions/root_key/* clients/*",
     "runtime": "runtime/* events/* models/* bench/test_event_time.py bench/test_workflows.py",
 }

@@ -106,6 +106,7 @@ token_vectors = _directory(peers.token_vectors)
 node_modules = _directory(peers.node_modules)
 terraform = _directory(peers.terraform)
 guards = _directory(peers.guards)
+sops = _directory(peers.sops)
 
 RunClient = Callable[..., Any]
 

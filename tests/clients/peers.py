@@ -18,7 +18,6 @@ from tests.support import archives
 AWSCLI = "clients-awscli"
 ENCRYPTION_SDK = "clients-encryption-sdk"
 TINK = "clients-tink"
-SOPS = "clients-sops"
 MOTO = "clients-moto"
 PINNED: dict[str, tuple[str, ...]] = {
     AWSCLI: ("awscli==1.46.3",),
@@ -30,7 +29,6 @@ PINNED: dict[str, tuple[str, ...]] = {
         "pytest==9.2.0",
     ),
     TINK: ("tink[awskms]==1.16.1", "boto3==1.44.8"),
-    SOPS: ("sops==1.18", "boto3==1.44.8", "cryptography==50.0.2"),
     MOTO: ("moto[server]==5.2.5", "boto3==1.44.8", "cryptography==50.0.2", "freezegun==1.5.5", "pytest==9.2.0"),
 }
 SDK_TESTS = "aws-encryption-sdk==4.0.7 --hash=sha256:3fa7d2e799f34e841e31aed3d725054bdcdda7b1578066d0a9b7c65bd192e594"
@@ -43,6 +41,8 @@ TERRAFORM = ("opentofu=1.11.5", "terraform-provider-aws=6.46.0")
 """Packages of conda-forge, which micromamba installs: Terraform's open fork, and the provider that both use."""
 GUARDS = ("vault=2.0.1", "cosign=3.0.4")
 """As above: who keeps other people's secrets, and who signs their releases."""
+SOPS = ("go-sops=3.13.1",)
+"""As above. The package `sops` is an early version in Python."""
 JAVASCRIPT = Path(__file__).parent / "javascript"
 VECTORS = "json_web_signature_test.json"
 FETCH_TIMEOUT_S = 900
@@ -84,6 +84,11 @@ def terraform() -> Path:
 def guards() -> Path:
     """A directory with `bin/vault` and `bin/cosign`. Raises InstallError."""
     return _fetch_cached("guards", " ".join(GUARDS), lambda scratch: _fetch_packages(scratch, GUARDS))
+
+
+def sops() -> Path:
+    """A directory with `bin/sops`. Raises InstallError."""
+    return _fetch_cached("sops", " ".join(SOPS), lambda scratch: _fetch_packages(scratch, SOPS))
 
 
 def _fetch(scratch: Path, name: str, pinned: str, package: str) -> None:

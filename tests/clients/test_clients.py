@@ -60,20 +60,17 @@ def test_tink_seals_by_its_own_aws_client(run_client: RunClient, python_of: Call
 
 @INSTALLING
 @pytest.mark.slow
-def test_sops_keeps_a_file_of_secrets(
-    run_client: RunClient, python_of: Callable[[str], str], key: str, tmp_path: Path
-) -> None:
+def test_sops_keeps_a_file_of_secrets(run_client: RunClient, sops: Path, key: str, tmp_path: Path) -> None:
     """Values are sealed and names are not; the file opens again, with the encryption context that it names."""
-    python = python_of(peers.SOPS)
-    sops = (python, Path(python).with_name("sops"))
+    program = sops / "bin" / "sops"
     secrets = tmp_path / "secrets.json"
     secrets.write_text('{"user": "alice", "password": "correct horse"}')
-    run_client(*sops, "--encrypt", "--in-place", "--kms", key, "--encryption-context", "app:web", secrets, text=True)
+    run_client(program, "--encrypt", "--in-place", "--kms", key, "--encryption-context", "app:web", secrets, text=True)
     stored = json.loads(secrets.read_text())
     assert set(stored) == {"user", "password", "sops"}
     assert "correct horse" not in secrets.read_text()
     assert stored["sops"]["kms"][0]["arn"] == key
-    assert run_client(*sops, "--decrypt", secrets) == {"user": "alice", "password": "correct horse"}
+    assert run_client(program, "--decrypt", secrets) == {"user": "alice", "password": "correct horse"}
 
 
 @INSTALLING

@@ -1,0 +1,2 @@
+#!/bin/sh
+id greeter >/dev/null 2>&1 || useradd --system greeter

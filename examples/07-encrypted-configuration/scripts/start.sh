@@ -1,0 +1,5 @@
+#!/bin/sh
+set -e
+systemctl daemon-reload
+systemctl enable greeter
+systemctl restart greeter
