@@ -13,10 +13,11 @@ from typing import Any
 
 import msgspec
 
+from sixfold import errors
 from sixfold.files.yaml_document import DocumentError, Value, read
 from sixfold.gateway.aws import account
 from sixfold_functions.pipeline import model
-from sixfold_functions.pipeline.build.buildspec import RANGES
+from sixfold_functions.pipeline.build import buildspec
 from sixfold_functions.pipeline.model import (
     Action,
     BuildOptions,
@@ -70,10 +71,17 @@ _BUILD = (
     *("timeout_s", "memory_mb", "disk_mb", "cache", "reports", "submodules"),
 )
 Fields = dict[str, Value]
+ReadFile = Callable[[str], bytes]
+"""Returns the content of a file of the commit. Raises a SixfoldError if there is none."""
 
 
-def parse(text: bytes, repository: str, default_branch: str = "main", file: str = FILE) -> Declaration:
-    """Returns the declaration of a repository's pipeline. Raises DocumentError, whose message starts with `file:line:`."""
+def parse(
+    text: bytes, repository: str, default_branch: str = "main", file: str = FILE, *, read_file: ReadFile | None = None
+) -> Declaration:
+    """Returns the declaration of a repository's pipeline. Raises DocumentError, whose message starts with `file:line:`.
+
+    An action has the artifacts that its buildspec declares, so `read_file` is called for each buildspec.
+    """
     document = read(text, file)
     top = document.fields(("version", "name", "mode", "on", "variables", "role", "stages"), ("version", "stages"))
     top["version"].number(1, 1)
@@ -91,7 +99,7 @@ def parse(text: bytes, repository: str, default_branch: str = "main", file: str 
         output_artifacts=[Files(name=SOURCE)],
         namespace=SOURCE,
     )
-    reader = _StageReader([variable.name for variable in variables], mode)
+    reader = _StageReader([variable.name for variable in variables], mode, read_file)
     stages = [Stage(name=SOURCE, actions=[source])]
     for value in _parse_list(top["stages"], "stages"):
         stage = reader.read_stage(value)
@@ -149,10 +157,15 @@ def _parse_patterns(value: Value | None) -> Patterns | None:
 class _StageReader:
     """Reads the stages in order, and tracks which artifacts and variables exist so far."""
 
-    def __init__(self, variables: list[str], mode: str) -> None:
+    def __init__(self, variables: list[str], mode: str, read_file: ReadFile | None) -> None:
         self._variables = variables
         self._mode = mode
+        self._read_file = read_file
         self._artifacts = [SOURCE]
+        self._deployable: list[str] = []
+        """The artifacts that a deployment without `inputs` could mean."""
+        self._buildspec_problem = ""
+        """Why the artifacts of an earlier buildspec are not known."""
         self._namespaces = [SOURCE, "variables", "codepipeline"]
 
     def read_stage(self, value: Value) -> Stage:
@@ -172,8 +185,9 @@ class _StageReader:
                     raise item.error(f"two actions of the stage have the name {action.name!r}")
                 for output in action.output_artifacts:
                     if output.name in self._artifacts:
-                        raise item.error(f"two actions with an artifact have the name {output.name!r}; rename one")
+                        raise item.error(f"two artifacts have the name {output.name!r}; rename one, or its action")
                     self._artifacts.append(output.name)
+                self._update_deployable(action, has_artifact_key="artifact" in item.entries())
                 self._namespaces.append(action.namespace)
                 actions.append(msgspec.structs.replace(action, run_order=order))
         if len(actions) > ITEMS_MAX:
@@ -185,6 +199,19 @@ class _StageReader:
             on_success=self._read_conditions("on_success", fields),
             on_failure=self._read_conditions("on_failure", fields),
         )
+
+    def _update_deployable(self, action: Action, *, has_artifact_key: bool) -> None:
+        """An `artifact` replaces all earlier ones. Those of a buildspec replace only the action's inputs.
+
+        The reason: a buildspec may declare artifacts that are not meant to be deployed, such as a coverage report.
+        """
+        primary = [output.name for output in action.output_artifacts if not output.artifact_identifier]
+        if has_artifact_key:
+            self._deployable = primary
+        elif action.output_artifacts:
+            inputs = {artifact.name for artifact in action.input_artifacts}
+            others = [name for name in self._deployable if name not in inputs]
+            self._deployable = others + (primary or [output.name for output in action.output_artifacts])
 
     def _read_conditions(self, key: str, stage: Fields) -> Conditions | None:
         if key not in stage:
@@ -235,7 +262,14 @@ class _StageReader:
         return self._read_custom(value) if "provider" in entries else readers[category](value)
 
     def _create_action(
-        self, fields: Fields, provider: str, *, suffix: str = "", owner: str = "AWS", **extra_fields: Any
+        self,
+        fields: Fields,
+        provider: str,
+        *,
+        suffix: str = "",
+        owner: str = "AWS",
+        spec: buildspec.Buildspec | None = None,
+        **extra_fields: Any,
     ) -> Action:
         name = _parse_name(fields["name"]) + suffix
         if not NAME.fullmatch(name):
@@ -245,7 +279,10 @@ class _StageReader:
         if name in ("variables", "codepipeline", SOURCE):
             raise fields["name"].error(f"the name {name!r} is reserved for a namespace of variables; choose another")
         category = "Compute" if (provider, owner) == ("Commands", "AWS") else fields["category"].text()
-        outputs = [_parse_artifact(name, fields["artifact"])] if "artifact" in fields else []
+        if "buildspec" in fields:
+            outputs = _list_buildspec_outputs(fields, spec, name, suffix)
+        else:
+            outputs = [_parse_artifact(name, fields["artifact"])] if "artifact" in fields else []
         type_id = TypeId(category=category, provider=provider, owner=owner)
         return Action(name=name, action_type_id=type_id, namespace=name, output_artifacts=outputs, **extra_fields)
 
@@ -253,10 +290,13 @@ class _StageReader:
         fields = value.fields((*_COMMON, *_BUILD), ("name",))
         if ("commands" in fields) == ("buildspec" in fields):
             raise value.error("expected either `commands` or `buildspec`")
+        inputs = self._read_inputs(fields, SOURCE)
+        source = _parse_buildspec_source(fields["buildspec"]) if "buildspec" in fields else ""
         settings: dict[str, Any] = {
-            "configuration": {"BuildspecOverride": _parse_path(fields["buildspec"])} if "buildspec" in fields else {},
+            "spec": self._load_buildspec(source, inputs[0].name) if source else None,
+            "configuration": {"BuildspecOverride": source} if source else {},
             "commands": [_parse_text(element) for element in _parse_list(fields.get("commands"), "commands")],
-            "input_artifacts": self._read_inputs(fields, SOURCE),
+            "input_artifacts": inputs,
             "output_variables": [
                 _parse_text(element) for element in _parse_list(fields.get("output_variables"), "variables")
             ],
@@ -277,6 +317,21 @@ class _StageReader:
             )
             for combination in _expand_matrix(fields.get("matrix"))
         ]
+
+    def _load_buildspec(self, source: str, working_copy: str) -> buildspec.Buildspec | None:
+        """Returns None if only the build can read the buildspec. The build then reports errors and unused artifacts."""
+
+        def read_file(path: str) -> bytes:
+            if self._read_file is None or working_copy != SOURCE:
+                raise buildspec.ConfigurationError(f"{path} is not a file of the commit")
+            return self._read_file(path)
+
+        try:
+            return buildspec.load(source, read_file)
+        except errors.SixfoldError as error:
+            errors.raise_if_transient(error)
+            self._buildspec_problem = f". A buildspec cannot be read: {error}"
+            return None
 
     def _read_deploy(self, value: Value) -> list[Action]:
         if "function" in value.entries():
@@ -332,7 +387,10 @@ class _StageReader:
         return [self._create_action(fields, model.RELEASE_PROVIDER, owner="ThirdParty", **settings)]
 
     def _read_deployed_input(self, fields: Fields) -> list[Files]:
-        inputs = self._read_inputs(fields, self._artifacts[-1])
+        if "inputs" not in fields and len(self._deployable) > 1:
+            names = ", ".join(self._deployable)
+            raise fields["name"].error(f"several artifacts could be deployed; name one of {names} in `inputs`")
+        inputs = self._read_inputs(fields, *(self._deployable or [SOURCE]))
         if len(inputs) > 1:
             raise fields["inputs"].error(f"a deployment takes one artifact, found {len(inputs)}")
         return inputs
@@ -368,6 +426,7 @@ class _StageReader:
                 artifact_names = ", ".join(self._artifacts)
                 raise item.error(
                     f"no earlier action makes the artifact {item.text()[:100]!r}; expected one of {artifact_names}"
+                    + self._buildspec_problem
                 )
         return [Files(name=name) for name in dict.fromkeys([element.text() for element in items] or default)]
 
@@ -389,7 +448,9 @@ class _StageReader:
 
 
 def _parse_build_options(fields: Fields) -> BuildOptions:
-    numbers: dict[str, Any] = {key: fields[key].number(*span) for key, span in RANGES.items() if key in fields}
+    numbers: dict[str, Any] = {
+        key: fields[key].number(*span) for key, span in buildspec.RANGES.items() if key in fields
+    }
     return BuildOptions(
         image=_parse_text(fields["image"], PATTERN_CHARS_MAX) if "image" in fields else "",
         network=_parse_flag(fields, "network"),
@@ -415,6 +476,32 @@ def _parse_artifact(name: str, value: Value) -> Files:
     base = _parse_path(fields["base_directory"]) if "base_directory" in fields else "."
     files = [_parse_path(item) for item in _parse_list(fields.get("files"), "files")]
     return Files(name=name, base_directory=base, files=files or ["**/*"])
+
+
+def _parse_buildspec_source(value: Value) -> str:
+    """Returns the path of a buildspec, or its text."""
+    return _parse_text(value) if model.is_inline_buildspec(value.text()) else _parse_path(value)
+
+
+def _list_buildspec_outputs(fields: Fields, spec: buildspec.Buildspec | None, name: str, suffix: str) -> list[Files]:
+    """Returns the outputs of the action `name`: the primary artifact with that name, and the secondary ones with theirs."""
+    artifact = fields.get("artifact")
+    outputs = []
+    if artifact and not artifact.is_empty and artifact.entries():
+        outputs.append(msgspec.structs.replace(_parse_artifact(name, artifact), artifact_identifier=""))
+        try:
+            buildspec.check_output(spec or buildspec.Buildspec(phases=()), outputs[0])
+        except buildspec.ConfigurationError as error:
+            raise artifact.error(str(error)) from None
+    elif artifact or (spec and spec.has_primary_artifact):
+        outputs.append(Files(name=name, artifact_identifier=""))
+    for identifier in filter(None, spec.artifacts if spec else ()):
+        if not NAME.fullmatch(identifier + suffix):
+            raise fields["buildspec"].error(
+                f"expected secondary artifacts with names of 1 to 100 letters, digits or . @ _ -, found {identifier[:120]!r}"
+            )
+        outputs.append(Files(name=identifier + suffix, artifact_identifier=identifier))
+    return outputs
 
 
 def _parse_flag(fields: Fields, key: str) -> bool:

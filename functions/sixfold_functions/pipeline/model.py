@@ -75,6 +75,8 @@ class Files(_Declared, frozen=True, kw_only=True):
     files: list[str] = []
     """For a build's output: glob patterns below `base_directory`."""
     base_directory: str = "."
+    artifact_identifier: str | None = None
+    """For an output in `pipeline.yaml`: the secondary artifact of the buildspec that it takes; empty for the primary one."""
 
 
 class EnvironmentVariable(_Declared, frozen=True, kw_only=True):

@@ -53,7 +53,7 @@ def resolve_origin(repositories: git.GitRepositories, repository: str, revision:
 
 @functools.lru_cache(maxsize=16)
 def _parse_cached(text: bytes, repository: str, default_branch: str) -> Declaration:
-    """Parses a `pipeline.yaml`. The result is cached, because most pushes do not change the file."""
+    """Parses a `pipeline.yaml` without buildspecs. The result is cached, because most pushes do not change the file."""
     return definition.parse(text, repository, default_branch)
 
 
@@ -64,7 +64,11 @@ def read_declaration(repositories: git.GitRepositories, origin: Origin) -> Decla
     """
     try:
         text = repositories.file(origin.repository, origin.commit, definition.FILE)
-        return _parse_cached(text, origin.repository, repositories.read_default_branch(origin.repository))
+        default_branch = repositories.read_default_branch(origin.repository)
+        if b"buildspec" not in text:
+            return _parse_cached(text, origin.repository, default_branch)
+        read_file = functools.partial(repositories.file, origin.repository, origin.commit)
+        return definition.parse(text, origin.repository, default_branch, read_file=read_file)
     except git.FileNotInCommitError:
         return None
     except (git.TooLargeError, definition.DocumentError) as error:

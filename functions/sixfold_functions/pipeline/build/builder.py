@@ -232,7 +232,7 @@ class Build:
         start_task = asyncio.create_task(self._start(user, shared, exit_stack, unpacked))
         try:
             await self._unpack(shared)
-            spec = buildspec.load_for_action(work.action, options, self._read)
+            spec = buildspec.load_for_action(work.action, options, self._read, in_file=work.in_file)
             for warning in spec.warnings:
                 self._log.write_line(f"warning: {warning}")
             cache = Cache(self._process, work, options.image, files, spec.cache, self._log) if spec.cache else None

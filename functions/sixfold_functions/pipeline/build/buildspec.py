@@ -22,7 +22,7 @@ from sixfold import errors
 from sixfold.files import yaml_document
 from sixfold.files.yaml_document import Value
 from sixfold_functions.pipeline.build.artifacts import Selection
-from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, is_inline_buildspec
+from sixfold_functions.pipeline.model import VALUE_PREFIX, Action, BuildOptions, Files, is_inline_buildspec
 
 FILE = "buildspec.yml"
 _VALUE_REFERENCE = re.compile(rf"\$\{{({VALUE_PREFIX}\d+)\}}")
@@ -98,6 +98,8 @@ class Buildspec:
     exported: tuple[str, ...] = ()
     artifacts: Mapping[str, Selection] = field(default_factory=dict)
     """By name. `parse` gives the primary artifact an empty name."""
+    has_primary_artifact: bool = field(default=False, compare=False)
+    """Whether it says anything about the primary artifact, even without the `files` that the artifact needs."""
     reports: tuple[Selection, ...] = ()
     cache: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -129,6 +131,7 @@ def parse(text: bytes, file: str = FILE, *, strict: bool = False) -> Buildspec:
         },
         exported=_keep_valid(_parse_list(env.get("exported-variables")), _validate_exported_name),
         artifacts=_parse_artifacts(top["artifacts"]) if "artifacts" in top else {},
+        has_primary_artifact=_has_primary_artifact(top.get("artifacts")),
         reports=tuple(filter(None, map(_parse_report, top["reports"].entries().values()))) if "reports" in top else (),
         cache=_parse_cache(top.get("cache")),
         warnings=tuple(document.warnings),
@@ -225,6 +228,11 @@ def _parse_artifacts(value: Value) -> dict[str, Selection]:
         elif name or not secondary:  # `load_for_action` raises an error if the action needs this artifact
             child.tolerate("files is missing, so there is no such artifact; expected `files: …`")
     return selections
+
+
+def _has_primary_artifact(value: Value | None) -> bool:
+    keys = {key for key, child in value.entries().items() if not child.is_empty} if value else set()
+    return "files" in keys or (bool(keys) and "secondary-artifacts" not in keys)
 
 
 def _parse_report(value: Value) -> Selection | None:
@@ -395,31 +403,72 @@ def parse_variables(action: Action) -> dict[str, str]:
     }
 
 
-def load_for_action(action: Action, options: BuildOptions, read: Callable[[str], bytes]) -> Buildspec:
+def load(source: str, read: Callable[[str], bytes]) -> Buildspec:
+    """Returns the buildspec whose path or text is `source`. Raises ConfigurationError or yaml_document.DocumentError."""
+    if source.startswith("arn:"):
+        raise ConfigurationError("BuildspecOverride: an ARN needs Amazon S3; give a path in the source, or the text")
+    if is_inline_buildspec(source):
+        return parse(source.encode(), "BuildspecOverride")
+    return parse(read(source), source)
+
+
+def check_output(spec: Buildspec, output: Files) -> None:
+    """Raises ConfigurationError if both an action and its buildspec select the files of an output."""
+    if output.files and (spec.has_primary_artifact or output.name in spec.artifacts):
+        raise ConfigurationError(
+            f"the action and the `artifacts` of its buildspec both select the files of {output.name}; "
+            "remove the action's files and base directory"
+        )
+
+
+def _find_identifier(spec: Buildspec, action: Action, output: Files) -> str:
+    """Returns the name of the buildspec's artifact that `output` takes; empty for the primary one."""
+    if output.artifact_identifier is not None:
+        return output.artifact_identifier
+    return "" if len(action.output_artifacts) == 1 and output.name not in spec.artifacts else output.name
+
+
+def _select_output(spec: Buildspec, action: Action, output: Files) -> Selection:
+    check_output(spec, output)
+    if output.files or action.provider != "CodeBuild":
+        return Selection(files=tuple(output.files) or ("**/*",), base_directory=output.base_directory)
+    identifier = _find_identifier(spec, action, output)
+    if identifier not in spec.artifacts:
+        key = f"artifacts.secondary-artifacts.{identifier}" if identifier else "artifacts.files"
+        raise ConfigurationError(f"the action has the output {output.name}, but its buildspec has no `{key}`")
+    return spec.artifacts[identifier]
+
+
+def _check_unused_artifacts(spec: Buildspec, action: Action, *, in_file: bool) -> list[str]:
+    """Returns a warning for each artifact of `spec` that no output takes.
+
+    In `pipeline.yaml`, raises ConfigurationError instead, because a deployment would take other files by default.
+    """
+    taken = {_find_identifier(spec, action, output) for output in action.output_artifacts}
+    warnings = []
+    for identifier in sorted(spec.artifacts.keys() - taken):
+        subject = f"the secondary artifact {identifier[:100]}" if identifier else "an artifact"
+        problem = f"the buildspec declares {subject}, but no output takes it"
+        if in_file and action.action_type_id.category != "Rule":
+            advice = "commit the buildspec as a file, and make `source` the first input"
+            raise ConfigurationError(f"{problem}; {advice if identifier else 'add `artifact: {}` to the action'}")
+        warnings.append(problem)
+    return warnings
+
+
+def load_for_action(
+    action: Action, options: BuildOptions, read: Callable[[str], bytes], *, in_file: bool = False
+) -> Buildspec:
     """Returns the buildspec of a pipeline action. `read` returns the content of a file in the build's working copy.
 
-    The buildspec's artifacts are exactly the action's outputs. Raises ConfigurationError or
-    yaml_document.DocumentError.
+    The buildspec's artifacts are exactly the action's outputs. `in_file` says that the action is in a `pipeline.yaml`.
+    Raises ConfigurationError or yaml_document.DocumentError.
     """
-    source = action.configuration.get("BuildspecOverride") or FILE
-    if action.provider != "CodeBuild":
-        spec = Buildspec(phases=(Phase(name="", commands=tuple(action.commands)),), exits_on_error=True)
-    elif source.startswith("arn:"):
-        raise ConfigurationError("BuildspecOverride: an ARN needs Amazon S3; give a path in the source, or the text")
-    elif is_inline_buildspec(source):
-        spec = parse(source.encode(), "BuildspecOverride")
+    if action.provider == "CodeBuild":
+        spec = load(action.configuration.get("BuildspecOverride") or FILE, read)
     else:
-        spec = parse(read(source), source)
-    artifacts = {}
-    for output in action.output_artifacts:
-        is_only_output = len(action.output_artifacts) == 1
-        selection = spec.artifacts.get(output.name) or (spec.artifacts.get("") if is_only_output else None)
-        if output.files or action.provider != "CodeBuild":
-            selection = Selection(files=tuple(output.files) or ("**/*",), base_directory=output.base_directory)
-        if selection is None:
-            key = "artifacts.files" if is_only_output else f"artifacts.secondary-artifacts.{output.name}"
-            raise ConfigurationError(f"the action has the output {output.name}, but its buildspec has no `{key}`")
-        artifacts[output.name] = selection
+        spec = Buildspec(phases=(Phase(name="", commands=tuple(action.commands)),), exits_on_error=True)
+    artifacts = {output.name: _select_output(spec, action, output) for output in action.output_artifacts}
     action_variables = parse_variables(action)
     spec_variables = {
         name: _VALUE_REFERENCE.sub(lambda match: action_variables.get(match[1], match[0]), text)
@@ -430,6 +479,7 @@ def load_for_action(action: Action, options: BuildOptions, read: Callable[[str],
         variables={**spec_variables, **action_variables},
         exported=tuple(dict.fromkeys((*spec.exported, *action.output_variables))),
         artifacts=artifacts,
+        warnings=(*spec.warnings, *_check_unused_artifacts(spec, action, in_file=in_file)),
         reports=(*spec.reports, *([Selection(files=tuple(options.reports))] if options.reports else [])),
         cache=tuple(dict.fromkeys((*spec.cache, *map(to_cache_path, options.cache)))),
     )

@@ -172,11 +172,20 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
 
     warnings: list[str] = []
     problems: list[str] = []
-    declaration = definition.parse(read_file(file), file.resolve().parent.name, "the default branch", str(file))
+    declaration = definition.parse(
+        read_file(file),
+        file.resolve().parent.name,
+        "the default branch",
+        str(file),
+        read_file=lambda path: read_file(file.parent / path),
+    )
     for action in declaration.iter_actions():
         try:
-            if action.provider == "CodeBuild" and action.input_artifacts[0].name == definition.SOURCE:
-                path = file.parent / action.configuration["BuildspecOverride"]
+            source = action.configuration.get("BuildspecOverride", "") if action.provider == "CodeBuild" else ""
+            if model.is_inline_buildspec(source):
+                warnings += buildspec.parse(source.encode(), f"the buildspec of {action.name}", strict=True).warnings
+            elif source and action.input_artifacts[0].name == definition.SOURCE:
+                path = file.parent / source
                 warnings += buildspec.parse(read_file(path), str(path), strict=True).warnings
             elif action.provider == "CodeDeploy":
                 path = file.parent / action.configuration.get("AppSpecPath", "appspec.yml")
