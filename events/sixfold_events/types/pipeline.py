@@ -59,7 +59,7 @@ class PipelineDefined(Event, topic=REQUESTS, key="pipeline"):
     """CodePipeline's `PipelineDeclaration` as JSON, already validated; empty with `delete`."""
 
 
-class PipelineTriggered(Event, topic=REQUESTS, key="pipeline", version=2):
+class PipelineTriggered(Event, topic=REQUESTS, key="pipeline", version=3):
     """A request to start an execution."""
 
     pipeline: PipelineId
@@ -81,6 +81,8 @@ class PipelineTriggered(Event, topic=REQUESTS, key="pipeline", version=2):
     """Why `pipeline.yaml` is invalid, with file and line. The execution then fails at once."""
     ignored: str = ""
     """Why the commit starts nothing. No execution is created; `sixfold pipeline show` prints the text."""
+    may_replace: bool = False
+    """Whether it starts in spite of `ignored` if the same change has stopped an execution."""
 
 
 class PipelineSignalled(Event, topic=REQUESTS, key="pipeline"):

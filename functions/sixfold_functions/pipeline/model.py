@@ -472,6 +472,8 @@ class Pipeline(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The execution that last succeeded in each stage. A stage that can roll back also has keys `<stage>/<series>`."""
     disabled: dict[str, DisabledTransition] = {}
     """The disabled transitions, by `Inbound/<stage>` or `Outbound/<stage>`."""
+    replacements: list[str] = []
+    """The ids of the executions that the last changes may start in place of those that they have stopped."""
     ignored: str = ""
     """Why the last push or pull request started nothing; empty if it started an execution."""
 

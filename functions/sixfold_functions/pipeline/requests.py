@@ -50,6 +50,8 @@ Those of pull requests are counted separately, so that they cannot keep a branch
 CONTINUATION_MS = 5000
 """Time until a Lambda action that returned a continuation token is invoked again."""
 LOG_TAIL_CHARS_MAX = 4096
+REPLACEMENTS_MAX = 20
+"""Maximum length of `Pipeline.replacements`. The request to start one directly follows its cancellation."""
 _SHORT_CHARS = 100
 _MANUAL_TRIGGERS = ("StartPipelineExecution", "PutActionRevision")
 """Triggers whose sender waits for a reply. For others, an execution that cannot start is shown as failed."""
@@ -167,6 +169,8 @@ def _trigger(machine: PipelineStateMachine, request: PipelineTriggered) -> None:
         return
     if not in_file and pipeline.in_file:
         raise RejectionError("Validation", f"Pipeline '{pipeline.name}' comes from pipeline.yaml and needs a commit")
+    if request.may_replace and request.execution in pipeline.replacements:
+        request = msgspec.structs.replace(request, ignored="")
     declaration = _load_from_file(machine, request) if in_file else _require_declaration(machine)
     pipeline.ignored = request.ignored
     if request.ignored:
@@ -250,6 +254,7 @@ def _check_concurrency_limit(machine: PipelineStateMachine, execution: Execution
 def _cancel(machine: PipelineStateMachine, request: CancellationRequested) -> None:
     if request.execution in machine.executions:
         return
+    pipeline = machine.pipeline
     for execution in machine.list_active():
         origin = execution.origin
         if origin is None or execution.rollback_to:
@@ -257,6 +262,8 @@ def _cancel(machine: PipelineStateMachine, request: CancellationRequested) -> No
         is_of_ref = (origin.repository_id, execution.ref) == (request.repository_id, request.ref)
         if is_of_ref and (request.commits is None or origin.commit in request.commits):
             execution.cancellation = request.reason[:SUMMARY_CHARS_MAX]
+            if execution.phase is not Phase.STOPPING and request.execution not in pipeline.replacements:
+                pipeline.replacements = [*pipeline.replacements, request.execution][-REPLACEMENTS_MAX:]
 
 
 # Signals.

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -35,6 +36,13 @@ Change = GitPushed | PullRequestChanged
 MESSAGE_CHARS_MAX = 1000
 SKIP_OPTION, VARIABLE_OPTION = "ci.skip", "ci.variable="
 """Push options, spelled as at GitLab."""
+
+
+class Decision(NamedTuple):
+    """Whether a change starts a pipeline. `PipelineTriggered` explains the fields."""
+
+    ignored: str
+    may_replace: bool
 
 
 def resolve_origin(repositories: git.GitRepositories, repository: str, revision: str, ref: str) -> Origin:
@@ -108,7 +116,6 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
         option.removeprefix(VARIABLE_OPTION).partition("=") for option in options if option.startswith(VARIABLE_OPTION)
     )
     variables = {name: value for name, _, value in pairs}
-    bulk_reason = _explain_bulk_push(change)
     matcher = Matcher(repositories, change)
 
     def build_request(pipeline: PipelineId, trigger: str, **extra_fields: object) -> PipelineTriggered:
@@ -125,26 +132,25 @@ async def match_triggers(process: Process, change: Change, event_id: str) -> lis
         PipelineId(current_name) if pipeline_catalog.is_from_api(current_name) else to_pipeline_id(origin.repository_id)
     )
     requests = []
+    is_skipped = SKIP_OPTION in options
     if isinstance(in_file, Declaration):
-        filters = in_file.triggers[0].git_configuration
-        ignored = (
-            f"the push had the option {SKIP_OPTION}"
-            if SKIP_OPTION in options
-            else await matcher.explain_mismatch(filters) or bulk_reason
-        )
-        requests.append(
-            build_request(own_id, "WebhookV2", variables=variables, ignored=ignored, **_to_trigger_fields(in_file))
-        )
-    elif in_file is not None and is_push and not bulk_reason and SKIP_OPTION not in options:
+        if is_skipped:
+            decision = Decision(f"the push had the option {SKIP_OPTION}", may_replace=False)
+        else:
+            decision = await matcher.decide(in_file.triggers[0].git_configuration)
+        fields = {**decision._asdict(), **_to_trigger_fields(in_file)}
+        requests.append(build_request(own_id, "WebhookV2", variables=variables, **fields))
+    elif in_file is not None and is_push and not _explain_bulk_push(change) and not is_skipped:
         requests.append(build_request(own_id, "WebhookV2", **_to_trigger_fields(in_file)))
-    if SKIP_OPTION not in options:
-        started_names = set()
-        for name, action, filters, trigger in find_watchers(pipeline_catalog, repositories, change.repository):
-            if name not in started_names and not await matcher.explain_mismatch(filters):
-                started_names.add(name)
-                revisions = {action.name: origin.commit}
-                requests.append(build_request(PipelineId(name), trigger, revisions=revisions, ignored=bulk_reason))
-    return requests
+    watcher_requests: dict[str, PipelineTriggered] = {}
+    for name, action, filters, trigger in find_watchers(pipeline_catalog, repositories, change.repository):
+        if is_skipped or (name in watcher_requests and not watcher_requests[name].ignored):
+            continue
+        decision = await matcher.decide(filters)
+        if decision.may_replace or not decision.ignored:
+            revisions = {action.name: origin.commit}
+            watcher_requests[name] = build_request(PipelineId(name), trigger, revisions=revisions, **decision._asdict())
+    return [*requests, *watcher_requests.values()]
 
 
 def _explain_bulk_push(change: Change) -> str:
@@ -233,6 +239,26 @@ class Matcher:
         self._change = change
         self._paths: asyncio.Task[list[str] | None] | None = None
 
+    async def decide(self, filters: GitConfiguration) -> Decision:
+        """Returns whether the change starts a pipeline with `filters`, or at least replaces an execution that it stops.
+
+        Only the pipeline knows whether the change stops one. Its work would be lost without a replacement.
+        """
+        change = self._change
+        ignored = await self.explain_mismatch(filters) or _explain_bulk_push(change)
+        if not ignored or (isinstance(change, PullRequestChanged) and change.change != "UPDATED"):
+            return Decision(ignored, may_replace=False)
+        replacement_filters = GitConfiguration(
+            source_action_name=filters.source_action_name,
+            push=[msgspec.structs.replace(push_filter, file_paths=None) for push_filter in filters.push],
+            pull_request=[
+                msgspec.structs.replace(pull_filter, events=[])
+                for pull_filter in filters.pull_request
+                if "OPEN" in pull_filter.events
+            ],
+        )
+        return Decision(ignored, may_replace=not await self.explain_mismatch(replacement_filters))
+
     async def explain_mismatch(self, filters: GitConfiguration) -> str:
         """Returns why the push or pull request does not start the pipeline; empty if one of `filters` matches."""
         change = self._change
@@ -276,20 +302,29 @@ class Matcher:
 
         Also returns True if the changed paths are unknown: for a new branch, or if there are very many.
         """
-        change = self._change
-        old, new = (
-            (change.old, change.new) if isinstance(change, GitPushed) else (change.merge_base, change.source_commit)
-        )
-        if old in ("", NO_COMMIT):
-            return True
-        self._paths = self._paths or asyncio.ensure_future(
-            self._repositories.list_changed_paths(change.repository, old, new)
-        )
+        self._paths = self._paths or asyncio.ensure_future(self._list_changed_paths())
         try:
             paths = await self._paths
         except git.GitError:
             return True
         return paths is None or await asyncio.to_thread(lambda: any(matches(patterns, path) for path in paths))
+
+    async def _list_changed_paths(self) -> list[str] | None:
+        """Returns None if they are unknown. Raises GitError, also if a forced push shares no commit with the old ones."""
+        change, repositories = self._change, self._repositories
+        old, new = (
+            (change.old, change.new) if isinstance(change, GitPushed) else (change.merge_base, change.source_commit)
+        )
+        if old in ("", NO_COMMIT):
+            return None
+        paths = await repositories.list_changed_paths(change.repository, old, new)
+        if paths is None or isinstance(change, PullRequestChanged):
+            return paths
+        merge_base = (await repositories.run(change.repository, "merge-base", old, new)).decode().strip()
+        if merge_base == old:
+            return paths
+        rewritten_paths = await repositories.list_changed_paths(change.repository, merge_base, new)
+        return None if rewritten_paths is None else [*paths, *rewritten_paths]
 
 
 def describe(filters: GitConfiguration) -> str:

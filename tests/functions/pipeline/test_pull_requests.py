@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import msgspec
 import pytest
-from tests.functions.pipeline.local_system import World
+from tests.functions.pipeline.local_system import World, role
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
@@ -17,7 +18,7 @@ from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.review import statuses
-from sixfold_functions.pipeline import definition, handlers
+from sixfold_functions.pipeline import client, definition, handlers
 from sixfold_functions.pipeline.build import processes
 
 pytestmark = pytest.mark.slow
@@ -143,6 +144,68 @@ async def test_a_deleted_ref_or_a_forced_push_stops_the_executions_of_the_remove
         ("InProgress", "", "InProgress"),
         ("Stopped", "v1 was deleted", "Abandoned"),
     ]
+
+
+async def list_running(world: World, pipeline: str = "web") -> list[tuple[str, str]]:
+    """Returns the ref and the commit of each execution that has not ended."""
+    await world.harness.until_idle()
+    executions = (await client.read_history(world.harness.process)).executions(pipeline)
+    running = [execution for execution in executions if execution.status == "InProgress"]
+    return sorted((execution.ref, execution.origin.commit) for execution in running if execution.origin)
+
+
+async def amend(world: World, message: str) -> str:
+    await world.git("commit", "--amend", f"--message={message}", cwd=world.directory)
+    return await world.git.head(world.directory)
+
+
+async def test_a_forced_push_that_stops_an_execution_starts_its_replacement_whatever_the_paths(world: World) -> None:
+    text, topic = f"mode: PARALLEL\n{PUSHES}", "refs/heads/topic"
+    declaration = json.loads(msgspec.json.encode(definition.parse(text.encode(), "web"))) | {"name": "api"}
+    declaration["roleArn"] = "arn:aws:iam::000000000000:role/api"
+    await world.harness.publish(role("api", {"Action": "*", "Resource": "*"}, pipeline="api"))
+    await world.harness.publish(
+        PipelineDefined(pipeline=PipelineId("api"), change="create", declaration=json.dumps(declaration))
+    )
+    await world.harness.until_idle()
+
+    async def push_and_expect(*commits: str) -> None:
+        await push(world, "--force", f"HEAD:{topic}")
+        for pipeline in ("web", "api"):
+            assert await list_running(world, pipeline) == sorted((topic, commit) for commit in commits)
+
+    (world.directory / "src").write_text("1")
+    await world.git.commit(world.directory, "pipeline.yaml", text)
+    await push_and_expect(await world.git.commit(world.directory, "docs", "1"))
+    # Only the commit before the amended one has changed `src`.
+    replacement = await amend(world, "The docs")
+    await push_and_expect(replacement)
+    await world.git.commit(world.directory, "docs", "2")
+    await push_and_expect(replacement)
+    await amend(world, "Stops nothing, and changes no path")
+    await push_and_expect(replacement)
+    await world.git.commit(world.directory, "src", "2")
+    await world.git("push", "--quiet", "origin", f"HEAD:{topic}", cwd=world.directory)
+    skipped, amended = await world.git.head(world.directory), await amend(world, "Changes src since the merge base")
+    await world.git("push", "--quiet", "--force", "origin", f"HEAD:{topic}", cwd=world.directory)
+    await world.harness.publish(
+        GitPushed(repository="web", ref=topic, old=skipped, new=amended, pusher="", pushed_at_ms=1)
+    )
+    assert await list_running(world) == sorted([(topic, replacement), (topic, amended)])
+
+
+async def test_moved_tags_and_updated_pull_requests_replace_the_executions_that_they_stop(world: World) -> None:
+    old = await world.run(f"mode: PARALLEL\non: {{tags: ['v*'], pull_requests: {{events: [OPEN]}}}}\n{GATE}")
+    await push(world, "HEAD:refs/tags/v1")
+    await change_pull(world, 1, old)
+    await world.harness.until_idle()
+    new = await amend(world, "Amended")
+    await push(world, "HEAD:refs/heads/topic1")
+    for number in (1, 2):
+        await change_pull(world, number, old, "UPDATED")
+        fields: dict[str, Any] = {"repository": "web", "pusher": "", "pushed_at_ms": 1, "is_bulk": True}
+        await world.harness.publish(GitPushed(ref=f"refs/tags/v{number}", old=old, new=new, **fields))
+    assert await list_running(world) == [("refs/pull/1/head", new), ("refs/tags/v1", new)]
 
 
 @pytest.mark.needs("bwrap")
