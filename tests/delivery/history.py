@@ -23,6 +23,7 @@ FIRST_STEPS: tuple[Step, ...] = (
 """Each history starts with a deployment, so that there is a revision to roll back to."""
 WEIGHTS = {
     "push": 12,
+    "amend": 3,
     "push_tags": 1,
     "delete_branch": 2,
     "open_pull": 6,
@@ -78,7 +79,9 @@ def _list_arguments(model: Model) -> dict[str, list[tuple[str, ...]]]:
             *[(branch,) for branch in ("topic", *BUILT_BRANCHES, *SOURCE_BRANCHES, *SOURCE_BRANCHES)],
             *[(branch, "force") for branch in ("main", *deletable)],
             ("main", "ci.skip"),
+            *[("main", "docs"), ("topic", "docs"), ("topic", "docs")],
         ],
+        "amend": [(branch,) for branch in ("main", "topic") if model.refs.get(branch) in model.changes_paths],
         "push_tags": [("main", *tags[:count]) for count in (1, TAGS_MAX, TAGS_MAX + 1)],
         "delete_branch": [(branch,) for branch in deletable if branch not in idle_sources],
         "open_pull": [(source, destination) for source in sources for destination in ("main", "release")],
@@ -101,6 +104,8 @@ def _list_arguments(model: Model) -> dict[str, list[tuple[str, ...]]]:
 
 def _is_current(model: Model, execution: Execution) -> bool:
     """Whether its branch exists, or its pull request is open. If not, a retry may overtake the event that stops it."""
+    if execution.commit in model.amended_commits:  # the same holds for a forced push that has no other effect
+        return False
     pull = model.pulls.get(execution.ref)
     return (pull.state, pull.commit) == ("open", execution.commit) if pull else execution.ref in model.refs
 

@@ -72,6 +72,9 @@ class Model:
         self.name = "web"
         self.refs = {"main": "c0", "release": "c0"}
         self.merged_commits: set[str] = set()
+        self.amended_commits: set[str] = set()
+        self.changes_paths: dict[str, bool] = {}
+        """For each pushed commit, whether it changes more than `docs/`."""
         self.pulls: dict[str, PullRequest] = {}
         self.executions: dict[str, Execution] = {}
         self.instances: dict[str, str | None] = dict.fromkeys(INSTANCES)
@@ -107,18 +110,33 @@ class Model:
     # Steps of Git.
 
     def push(self, branch: str, option: str = "") -> None:
-        """Pushes a new commit. The option is `force`, which drops all commits but the first, or `ci.skip`."""
+        """Pushes a new commit. The option is `force`, which drops all commits but the first, `ci.skip`, or `docs`."""
         if branch == "release":
             raise RejectionError("protected")
         if option == "force":
             self._cancel(branch, self._ancestors.pop(branch, set()))
+        is_new = branch not in self.refs
         commit = self._add_commit(branch)
-        if branch in BUILT_BRANCHES and option != "ci.skip":
+        self.changes_paths[commit] = option != "docs"
+        if branch in BUILT_BRANCHES and option != "ci.skip" and (is_new or self.changes_paths[commit]):
             self._start(branch, commit)
         for ref, pull in self._find_open_pulls(branch).items():
             pull.commit = commit
             self._cancel(ref)
             self._test(ref)
+        self._advance()
+
+    def amend(self, branch: str) -> None:
+        """Changes the message of a built branch's newest commit, with a forced push."""
+        old = self.refs[branch]
+        running = [other for other in self._queue if other.status == "InProgress" and not other.is_rollback]
+        self.amended_commits.add(old)
+        self._ancestors[branch].discard(old)
+        self._cancel(branch, {old})
+        commit = self._add_commit(branch)
+        self.changes_paths[commit] = self.changes_paths[old]
+        if self.changes_paths[commit] or any((other.ref, other.commit) == (branch, old) for other in running):
+            self._start(branch, commit)
         self._advance()
 
     def push_tags(self, branch: str, *tags: str) -> None:

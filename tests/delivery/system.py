@@ -130,11 +130,17 @@ class System:
     async def push(self, branch: str, option: str = "") -> None:
         parent = self._root if option == "force" else self._tips.get(branch, self._root)
         await self._git("checkout", "--quiet", "--detach", parent)
-        directory = "docs" if branch == "docs" else "src"
+        directory = "docs" if "docs" in (branch, option) else "src"
         commit = await self._git.commit(self._work, f"{directory}/c{len(self._commits)}", branch)
-        options = {"": [], "force": ["--force"], "ci.skip": ["--push-option=ci.skip"]}[option]
+        options = {"force": ["--force"], "ci.skip": ["--push-option=ci.skip"]}.get(option, [])
         await self._git("push", *options, self._url, f"HEAD:refs/heads/{branch}")
         self._add_commit(branch, commit)
+
+    async def amend(self, branch: str) -> None:
+        await self._git("checkout", "--quiet", "--detach", self._tips[branch])
+        await self._git("commit", "--amend", f"--message=c{len(self._commits)}")
+        await self._git("push", "--force", self._url, f"HEAD:refs/heads/{branch}")
+        self._add_commit(branch, await self._git.head(self._work))
 
     async def push_tags(self, branch: str, *tags: str) -> None:
         await self._git("push", self._url, *(f"{self._tips[branch]}:refs/tags/{tag}" for tag in tags))

@@ -58,6 +58,10 @@ STEPS: tuple[history.Step, ...] = (
     ("finish", "main c12", "Succeeded"),
     ("finish", "main c12", "Failed"),
     ("finish", "v05 c12", "Succeeded"),
+    # A forced push that stops an execution starts its replacement, although it changes no path.
+    ("push", "topic", "docs"),
+    ("amend", "topic"),
+    ("finish", "topic c14", "Succeeded"),
 )
 
 
