@@ -7,6 +7,7 @@ from sixfold_functions.git.catalog import arn, get_changed_repository, read_tag_
 from sixfold_functions.git.review.statuses import read as read_statuses
 from sixfold_functions.git.storage.command import GIT_TIMEOUT_S, git, git_bytes
 from sixfold_functions.git.storage.errors import (
+    AmbiguousRevisionError,
     FileNotInCommitError,
     GitCommandError,
     GitError,
@@ -27,6 +28,7 @@ from sixfold_functions.git.transport.mirror import Mirror, Remote
 __all__ = [
     "GIT_TIMEOUT_S",
     "OBJECT_BYTES_MAX",
+    "AmbiguousRevisionError",
     "CommitInfo",
     "FileNotInCommitError",
     "GitCommandError",

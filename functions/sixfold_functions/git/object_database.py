@@ -29,7 +29,7 @@ from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop, check_ref_format
 
 from sixfold import platform
 from sixfold_functions.git import client
-from sixfold_functions.git.storage import command
+from sixfold_functions.git.storage import command, short_ids
 from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import read_refs
@@ -41,7 +41,6 @@ OUTPUT_BYTES_MAX = 32 << 20
 """Maximum output of a git command, and maximum size of a file that a merge makes."""
 MEMORY_BYTES_MAX = 2 << 30
 """Maximum heap of a git process, on Linux. A few small trees can describe billions of files."""
-_ABBREVIATED = re.compile(r"[0-9a-f]{7,39}")
 _PERSON = re.compile(r"(.*?) ?<([^>]*)> ?(.*)")
 _PACK_TYPES = {"commit": 1, "tree": 2, "blob": 3}
 
@@ -253,10 +252,15 @@ class ObjectDatabase:
         return None if content is None else _parse_commit(oid, content)
 
     def resolve(self, revision: str) -> Commit | None:
-        """Returns the commit of an id, a branch, a tag, a full ref, `HEAD` or an abbreviated id; or None."""
+        """Returns the commit of an id, a branch, a tag, a full ref, `HEAD` or a short id; or None.
+
+        Raises AmbiguousRevisionError.
+        """
         refs = () if OID.fullmatch(revision) else (revision, f"refs/heads/{revision}", f"refs/tags/{revision}")
-        oid = next(filter(None, (read_ref(self.path, ref) for ref in refs)), revision)
-        if not (OID.fullmatch(oid) or _ABBREVIATED.fullmatch(oid)):  # git would evaluate it as an expression
+        targets = ((ref, read_ref(self.path, ref)) for ref in refs)
+        ref, oid = next(((ref, oid) for ref, oid in targets if oid), ("", revision))
+        oid = short_ids.expand(self.path, self._environment, revision, ref) or oid
+        if not OID.fullmatch(oid):  # git would evaluate it as an expression
             return None
         raw_object = self._read(f"{oid}^{{commit}}", client.OBJECT_BYTES_MAX)
         return raw_object and _parse_commit(raw_object[0], raw_object[2])

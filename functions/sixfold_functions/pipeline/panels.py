@@ -133,7 +133,7 @@ def _format_subject(execution: Any) -> str:
 
 def _format_revision(execution: Any) -> Code:
     sources = execution.get("sourceRevisions") or execution.get("artifactRevisions") or [{}]
-    return Code(sources[0].get("revisionId", "")[:10])
+    return Code(sources[0].get("revisionId", "")[:12])
 
 
 async def _render_detail(view: View, run: str, summary: str) -> list[Cell]:

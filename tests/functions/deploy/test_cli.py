@@ -21,6 +21,7 @@ from sixfold import credentials
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.cli import progress
+from sixfold_functions.deploy.revision import sources
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.git.client import GitRepositories
 
@@ -140,7 +141,7 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     await checkout.git("init", "--quiet", "--initial-branch", "main")
     commit = await checkout.commit("Second")
     await checkout.git("push", "--quiet", str(await GitRepositories(system.data_dir).create("web")), "main")
-    create = ("create", "--group", "tagged", "--application", "web", "--repository", "web")
+    create = ("create", "--group", "tagged", "--application", "web", "--repository", "web", "--commit", commit[:8])
     name = (await run_json(system, *create))["deployment_id"]
     await system.wait_for_state(name, lambda deployment: deployment.status == "InProgress")
     await run_ok(system, "pause", name)
@@ -155,6 +156,16 @@ async def test_a_commit_is_deployed_by_tags_and_paused_continued_and_undone(syst
     assert [(system.directory(instance) / "root" / "has").read_text() for instance in ("p-1", "p-2")] == ["first\n"] * 2
     await run_ok(system, "group", "delete", "web", "tagged")
     assert "tagged" not in await run_ok(system, "group", "list")
+
+
+async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_shows(
+    system: System, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(sources.GITHUB_API, "http://127.0.0.1:1")
+    commit = "8d1e4c6a" * 5
+    await system.start_agent("h-1", "hub")
+    create = ("create", "--group", "hub", "--application", "web", "--github", "a/b", "--commit")
+    assert [(await run_json(system, *create, digits))["revision"] for digits in (commit, commit[:8])] == [commit] * 2
 
 
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:

@@ -69,6 +69,41 @@ def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch:
         assert parameters.items() <= records[0].parameters.items(), line
 
 
+def test_a_short_commit_id_means_its_commit_and_a_branch_cannot_stand_in_for_it(
+    cloud: Cloud, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
+    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    commit = cloud.tip(name)
+    short_id = commit[:12]
+    lookups = [("git", "log", name), ("git", "status", name), ("git", "status", "--set", "success", name)]
+    with structlog.testing.capture_logs():
+        assert sixfold.json(*lookups[0], short_id)[0]["commit"] == sixfold.json(*lookups[1], short_id)["sha"] == commit
+        sixfold.run_ok(*lookups[2], short_id)
+        assert sixfold.json(*lookups[1], commit)["state"] == "success"
+        assert cloud.api.get_folder(repositoryName=name, commitSpecifier=short_id, folderPath="/")["commitId"] == commit
+        other = cloud.commit(name, short_id, {"README.md": "unreviewed"}, start=commit)
+        for arguments in lookups:
+            result = sixfold.run(*arguments, short_id)
+            assert (bool(result.returncode), "is ambiguous" in " ".join(result.stderr.split())) == (True, True)
+        with pytest.raises(cloud.api.exceptions.InvalidCommitException, match=f"refs/heads/{short_id}"):
+            cloud.api.get_folder(repositoryName=name, commitSpecifier=short_id, folderPath="/")
+        cloud.api.create_branch(repositoryName=name, branchName="0" * 12, commitId=other)
+        for branch in (f"refs/heads/{short_id}", "0" * 12):
+            assert sixfold.json(*lookups[0], branch)[0]["commit"] == other
+
+
+def test_digits_with_which_two_commits_start_are_rejected(sixfold: Sixfold) -> None:
+    sixfold.run_ok("git", "create", "web")
+    (repository,) = (sixfold.data_dir / "git").glob("web*")
+    tree = test_sizes.write(repository, "tree", b"")
+    head = f"tree {tree}\nauthor A <a@example.org> 0 +0000\ncommitter A <a@example.org> 0 +0000\n\n"
+    first, second = (test_sizes.write(repository, "commit", f"{head}{number}".encode()) for number in (19091, 24101))
+    assert first[:7] == second[:7]
+    assert "is ambiguous" in " ".join(sixfold.run_failing("git", "log", "web", first[:7], code=2).split())
+    assert sixfold.json("git", "log", "web", second[:12])[0]["commit"] == second
+
+
 def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
     sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})

@@ -168,6 +168,21 @@ def test_a_faulty_pipeline_is_shown_with_its_line_and_is_not_run(sixfold: Sixfol
     assert "pipeline.yaml:2:" in normalize_spaces(sixfold.run_failing("pipeline", "run", "broken", code=2))
 
 
+def test_the_start_of_an_executions_id_selects_it_unless_a_pipeline_has_that_name(
+    sixfold: Sixfold, tmp_path: Path
+) -> None:
+    commit = push(sixfold, tmp_path, "short", "version: 2")
+    execution = json.loads(sixfold.run("pipeline", "show", "short", "--commit", commit, "-f", "--json").stdout)[
+        "execution"
+    ]
+    assert commit[:12] in sixfold.run_ok("pipeline", "list", "short"), "`pr merge --commit` needs 12 digits"
+    assert sixfold.json("pipeline", "show", execution[:8])["execution"] == execution
+    push(sixfold, tmp_path, execution[:8], "version: 2")
+    eventually_sync(lambda: sixfold.json("pipeline", "list", execution[:8]), "the other pipeline exists")
+    assert "is ambiguous" in normalize_spaces(sixfold.run_failing("pipeline", "show", execution[:8], code=2))
+    assert sixfold.json("pipeline", "show", f"{execution[:8]}/1")["pipeline"] == execution[:8]
+
+
 def test_a_deployment_says_that_it_waits_for_a_system_with_deploy(sixfold: Sixfold, tmp_path: Path) -> None:
     deploy = "{name: web, category: Deploy, application: web, group: production}"
     push(sixfold, tmp_path, "lonely", f"version: 1\nstages: [{{name: deploy, actions: [{deploy}]}}]\n", "-o", "ci.skip")

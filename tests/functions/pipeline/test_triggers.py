@@ -11,6 +11,7 @@ import pytest
 from tests.functions.pipeline.local_system import World
 
 from sixfold.bus import NewRecord
+from sixfold.errors import UsageError
 from sixfold.testing import Harness
 from sixfold_events.types.deploy import DeploymentFinished, DeploymentRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed, PullRequestChanged
@@ -136,6 +137,12 @@ async def test_a_branch_with_the_name_of_a_commit_or_a_ref_does_not_stand_in_for
         request = await triggers.start(harness.process, "web", execution="id", actor="user:ann", ref=ref)
         assert request.origin is not None
         assert (request.origin.commit, "Manual" in request.declaration) == (commit, True)
+    request = await triggers.start(harness.process, "web", execution="id", actor="user:ann", ref=commit[:12])
+    assert request.origin is not None
+    assert (request.origin.commit, request.origin.ref) == (commit, "")
+    await world.run(SHIP, branch=f"refs/heads/{commit[:12]}", note="short")
+    with pytest.raises(UsageError, match="is ambiguous"):
+        await triggers.start(harness.process, "web", execution="id", actor="user:ann", ref=commit[:12])
 
 
 @pytest.mark.slow

@@ -92,6 +92,8 @@ async def create(
         raise UsageError("--commit is for --repository and --github; name other revisions with --revision")
     if sha256 and not ((github or s3) and re.fullmatch(r"[0-9a-f]{64}", sha256)):
         raise UsageError(f"--sha256 is {sha256[:80]!r}; expected 64 hexadecimal digits, with --s3 or --github")
+    if github:
+        commit = await _expand_github_commit(process, github, commit)
     location = _build_location(github, commit, s3)
     options: dict[str, Any] = {"sha256": sha256} if sha256 else {}
     if replace_with:
@@ -120,6 +122,15 @@ async def create(
     if wait:
         state = await _wait_for_end(process, state, timeout_s, quiet=as_json)
     return _report(state)
+
+
+async def _expand_github_commit(process: Process, repository: str, digits: str) -> str:
+    """Returns the full id for the short one of an earlier deployment from a repository at GitHub; otherwise `digits`."""
+    deployments = (await client.read_history(process)).list_newest_first()
+    locations = (json.loads(deployment.location or "{}").get("gitHubLocation", {}) for deployment in deployments)
+    commits = {location.get("commitId", "") for location in locations if location.get("repository") == repository}
+    matches = [commit for commit in commits if len(digits) >= 7 and commit.startswith(digits)]
+    return matches[0] if len(matches) == 1 else digits
 
 
 def _build_location(github: str, commit: str, s3: str) -> dict[str, Any]:

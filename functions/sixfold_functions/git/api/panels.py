@@ -96,7 +96,7 @@ async def _render_repositories(view: View) -> Page:
         history: list[Sequence[Cell]] = [
             (
                 link_repository(name, commit_info.subject, commit=commit_info.commit),
-                Code(commit_info.commit[:10]),
+                Code(commit_info.commit[:12]),
                 commit_info.author,
                 Time(commit_info.authored_at_ms),
             )
@@ -143,7 +143,7 @@ async def _render_commit(view: View, name: str, revision: str, trail: list[Link]
         "Commit": [Code(commit.commit), link_repository(name, "Files", ref=commit.commit)],
         "Author": commit.author,
         "Time": Time(commit.authored_at_ms),
-        "Parents": [link_repository(name, parent[:10], commit=parent) for parent in commit.parents],
+        "Parents": [link_repository(name, parent[:12], commit=parent) for parent in commit.parents],
     }
     return Page(commit.subject, [DescriptionList("", details), change], trail=trail, refresh_s=None)
 
@@ -220,7 +220,7 @@ async def _render_pull_requests(view: View) -> Page:
     details: dict[str, Cell] = {
         "Repository": link_repository(name),
         "Branches": _format_branches(target["sourceReference"], target["destinationReference"]),
-        "Commit": link_repository(name, target["sourceCommit"][:10], commit=target["sourceCommit"]),
+        "Commit": link_repository(name, target["sourceCommit"][:12], commit=target["sourceCommit"]),
         "Author": _format_principal(pull["authorArn"]),
         "Opened": blocks.time(pull["creationDate"]),
         "Approved by": ", ".join(map(_format_principal, approvers)),
@@ -292,7 +292,7 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
 
     for label, operation in _MERGES.items() if is_ready else ():
         if await is_allowed(view, operation, name, destination):
-            question = f"{label} {source[:10]} into {destination.removeprefix(_HEADS)} of {name}?"
+            question = f"{label} {source[:12]} into {destination.removeprefix(_HEADS)} of {name}?"
             run = functools.partial(merge, operation)
             actions.append(offer(label, run, confirm=question, tone="good" if label == "Merge" else ""))
 

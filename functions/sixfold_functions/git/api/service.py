@@ -107,6 +107,8 @@ def _translate_errors(model: OperationModel) -> Iterator[None]:
         raise AwsError("RepositoryDoesNotExistException", str(error)) from None
     except client.RepositoryNameError as error:
         raise AwsError("InvalidRepositoryNameException", str(error)) from None
+    except client.AmbiguousRevisionError as error:
+        raise AwsError(_find_declared_code(model, "InvalidCommitId") or "InvalidCommitException", str(error)) from None
     except refs.RefRejectedError as error:
         raise AwsError("AccessDeniedException", str(error)) from None
     except command.GitMissingError as error:  # not a server error, which clients would retry

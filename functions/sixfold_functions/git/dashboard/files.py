@@ -115,7 +115,7 @@ class FilesPage:
         for kind, entry in shown:
             name = entry["relativePath"]
             target = {"directory" if kind == "directory" else "file": entry["absolutePath"]}
-            label = f"{name} @ {entry['commitId'][:10]}" if kind == "submodule" else self._link(name, **target)
+            label = f"{name} @ {entry['commitId'][:12]}" if kind == "submodule" else self._link(name, **target)
             commit = commits.get(name)
             entries.append(DirectoryEntry(kind, label, commit and self._link_commit(commit), commit and _age(commit)))
         remarks = []
@@ -123,7 +123,7 @@ class FilesPage:
             remarks.append(f"Only {len(shown):,} of {len(all_entries):,} entries are shown.")
         if head and any(entry["relativePath"] not in commits for _, entry in shown):
             remarks.append("The search for the last commits has ended early. `git log` in a clone finds the others.")
-        summary: Cell = head and [_shorten(head.author.name), self._link_commit(head), Code(head.oid[:10]), _age(head)]
+        summary: Cell = head and [_shorten(head.author.name), self._link_commit(head), Code(head.oid[:12]), _age(head)]
         return [Directory(summary, entries, " ".join(remarks))]
 
     async def _find_last_commits(self, path: str, names: Collection[str]) -> tuple[Commit | None, dict[str, Commit]]:

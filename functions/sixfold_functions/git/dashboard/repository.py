@@ -58,7 +58,7 @@ async def render_toolbar(view: View, metadata: Mapping[str, Any], path: Sequence
     if revision.startswith(TAGS):
         label = f"Tag: {revision.removeprefix(TAGS)}"
     else:
-        label = f"Commit: {revision[:10]}" if OID.fullmatch(revision) else revision.removeprefix(HEADS)
+        label = f"Commit: {revision[:12]}" if OID.fullmatch(revision) else revision.removeprefix(HEADS)
     return Toolbar(Menu(label, "Find a branch or tag", groups), path, {} if path else _list_clone_urls(metadata))
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -32,7 +33,6 @@ from sixfold_functions.git.review.entries import (
     RepositoryProtections,
 )
 from sixfold_functions.git.review.protection import PROTECT
-from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.iam import client as iam
 
 T = TypeVar("T")
@@ -104,17 +104,18 @@ class _ReviewCall:
 
 # Commit statuses.
 
+_CHECKED_COMMIT = re.compile(r"[0-9a-f]{12,40}")
+
 
 async def _post_status(call: _ReviewCall) -> Response:
     new_status = await call.read_body(NewStatus, '{"state": "success", "context": "ci/test"}')
     await call.authorize(POST_STATUS, {CONTEXT_KEY: (new_status.context,)})
     if new_status.context.casefold().startswith(statuses.PIPELINE_CONTEXT):
         raise Problem(403, f"only pipelines post contexts that start with {statuses.PIPELINE_CONTEXT}; choose another")
-    commit = call.request.path_params["revision"]
-    if (
-        not OID.fullmatch(commit) or await call.resolve_commit() != commit
-    ):  # a branch may have moved since the check ran
-        raise Problem(422, f"expected the 40 digits of the commit that was checked, found {commit[:60]!r}")
+    digits = call.request.path_params["revision"]
+    commit = await call.resolve_commit() if _CHECKED_COMMIT.fullmatch(digits) else ""
+    if not commit.startswith(digits):  # a branch may have moved since the check ran
+        raise Problem(422, f"expected 12 to 40 digits of the commit that was checked, found {digits[:60]!r}")
     contexts = {new_status.context, *await statuses.read(call.process, call.repositories.get_id(call.name), commit)}
     if sum(not context.startswith(statuses.PIPELINE_CONTEXT) for context in contexts) > statuses.CONTEXTS_MAX:
         raise Problem(422, f"this commit has {statuses.CONTEXTS_MAX} contexts, which is the limit; use one of them")

@@ -29,6 +29,10 @@ class RevisionNotFoundError(GitError, errors.UsageError):
     """The repository has no commit, branch or tag with this name."""
 
 
+class AmbiguousRevisionError(RevisionNotFoundError):
+    """The name is the start of a commit's id, and also a ref or the start of another commit's id."""
+
+
 class FileNotInCommitError(GitError):
     """The commit has no file at this path."""
 

@@ -32,7 +32,7 @@ from sixfold.tls import settings as tls_settings
 from sixfold_events.unique_ids import RepositoryId
 from sixfold_functions.git import reflog
 from sixfold_functions.git.settings import GitSettings, parse_ssh_address
-from sixfold_functions.git.storage import command, directory_lock
+from sixfold_functions.git.storage import command, directory_lock, short_ids
 from sixfold_functions.git.storage.command import git, git_bytes
 from sixfold_functions.git.storage.errors import (
     FileNotInCommitError,
@@ -299,9 +299,14 @@ class GitRepositories:
         return sorted(ref.decode(errors="surrogateescape") for ref in refs if ref != b"HEAD")
 
     def resolve(self, name: str, revision: str) -> str:
-        """Returns the commit id of a branch, tag, full ref, `HEAD` or commit id. Raises RevisionNotFoundError."""
+        """Returns the commit id of a branch, tag, full ref, `HEAD`, or full or short id. Raises RevisionNotFoundError."""
         with self._open_reader(name) as objects:
             return self._resolve_commit(objects, name, revision).id.decode()
+
+    def expand_short_id(self, name: str, digits: str, ref: str = "") -> str:
+        """Calls `short_ids.expand` for the repository `name`."""
+        path = self.path(name)
+        return short_ids.expand(path, command.build_serving_environment(path, self.settings), digits, ref)
 
     def log(self, name: str, revision: str = "HEAD", *, entries_max: int = 50) -> list[CommitInfo]:
         """Returns the newest commits reachable from `revision`, newest first. Empty for an empty repository."""
@@ -354,16 +359,18 @@ class GitRepositories:
         """Returns the ids of the objects that `revision` can mean. A branch and a tag can have the same name.
 
         A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
+        Raises AmbiguousRevisionError.
         """
-        text, oids = revision.encode(errors="surrogateescape"), []
+        text, oids = revision.encode(errors="surrogateescape"), {}
         if OID.fullmatch(revision):
             return [ObjectID(text)]
         is_full = revision == "HEAD" or revision.startswith("refs/")
         with Repo(str(self.path(name))) as repo:
             for ref in (text,) if is_full else (b"refs/heads/" + text, b"refs/tags/" + text):
                 with contextlib.suppress(KeyError, ValueError, RefFormatError):
-                    oids.append(repo.refs[Ref(ref)])
-        return oids
+                    oids[os.fsdecode(ref)] = repo.refs[Ref(ref)]
+        commit = self.expand_short_id(name, revision, next(iter(oids), ""))
+        return [ObjectID(commit.encode())] if commit else list(oids.values())
 
     async def checkout(
         self, name: str, commit: str, target: Path, *, shared: bool = True, submodules: MayRead | None = None

@@ -31,6 +31,8 @@ POLL_INTERVAL_S = 0.1
 FILE_BYTES_MAX = 1 << 20
 LINE_BYTES_MAX = 1 << 16
 REASON_CHARS_MAX = 300
+SHORT_ID_CHARS = 8
+"""The dashboard shows this much of an execution's id."""
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -53,8 +55,15 @@ def _find(
     history: History, selector: str, predicate: Callable[[Execution], object] = lambda _: True
 ) -> Execution | None:
     name, _, number = selector.partition("/")
-    if not history.pipeline(name).defined:
-        return next((candidate for candidate in history.search(selector) if candidate.id == selector), None)
+    is_pipeline = history.pipeline(name).defined
+    ids = [
+        full_id for full_id in history.iter_ids() if len(selector) >= SHORT_ID_CHARS and full_id.startswith(selector)
+    ]
+    meanings = [*ids, f"{name}/NUMBER"] if is_pipeline else ids
+    if len(meanings) > 1 and selector not in ids:
+        raise errors.UsageError(f"{selector!r} is ambiguous; write one of: {', '.join(meanings)}")
+    if ids:
+        return history.find_execution(history.find_pipeline_id(ids[0]), ids[0])
     executions = history.executions(name)
     return next(
         (
@@ -148,6 +157,11 @@ async def _select_execution(process: Process, selector: str, commit: str, *, wai
                 await process.clock.sleep(POLL_INTERVAL_S)
         history = await client.read_history(process)
     execution = _require_execution(history, selector, matches_commit, commit and f"for commit {commit}")
+    if commit and selector == execution.pipeline:
+        origins = (other.origin for other in history.executions(selector) if matches_commit(other))
+        commits = sorted({origin.commit for origin in origins if origin})
+        if len(commits) > 1:
+            raise errors.UsageError(f"--commit {commit!r} is ambiguous; write one of: {', '.join(commits[:10])}")
     if not commit and selector == execution.pipeline and (ignored := history.pipeline(selector).ignored):
         output.errors.print(f"[dim]Since then, {output.escape_markup(ignored)}.[/dim]")
     return execution

@@ -176,7 +176,7 @@ def render_table(executions: Sequence[ExecutionView]) -> Table:
         table.add_row(
             execution.name,
             _format_subject(execution),
-            execution.commit[:8],
+            execution.commit[:12],
             _format_status(execution.status),
             clocks.format_second(execution.started_at_ms),
             reason,

@@ -145,7 +145,7 @@ async def status(
     """
     if state is None and (context or description or link):
         raise errors.UsageError("--context, --description and --link describe a new status; add --set STATE")
-    if state is not None and not re.fullmatch(r"[0-9a-f]{40}", revision):
+    if state is not None and not re.fullmatch(r"[0-9a-f]{12,40}", revision):
         raise errors.UsageError(f"--set needs the commit that was checked, found {revision!r}; see `git rev-parse`")
     async with remote.connect(ctx, url, name) as connection:
         if state is None:
