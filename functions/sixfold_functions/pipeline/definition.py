@@ -164,6 +164,8 @@ class _StageReader:
         self._artifacts = [SOURCE]
         self._deployable: list[str] = []
         """The artifacts that a deployment without `inputs` could mean."""
+        self._last_build = ""
+        """The name of the last action with the category `Build`."""
         self._buildspec_problem = ""
         """Why the artifacts of an earlier buildspec are not known."""
         self._namespaces = [SOURCE, "variables", "codepipeline"]
@@ -188,6 +190,8 @@ class _StageReader:
                         raise item.error(f"two artifacts have the name {output.name!r}; rename one, or its action")
                     self._artifacts.append(output.name)
                 self._update_deployable(action, has_artifact_key="artifact" in item.entries())
+                if item.entries()["category"].text() == "Build":
+                    self._last_build = action.name
                 self._namespaces.append(action.namespace)
                 actions.append(msgspec.structs.replace(action, run_order=order))
         if len(actions) > ITEMS_MAX:
@@ -390,6 +394,12 @@ class _StageReader:
         if "inputs" not in fields and len(self._deployable) > 1:
             names = ", ".join(self._deployable)
             raise fields["name"].error(f"several artifacts could be deployed; name one of {names} in `inputs`")
+        if "inputs" not in fields and self._last_build and not self._deployable:
+            raise fields["name"].error(
+                f"expected something built to deploy, but the action {self._last_build} has no artifact; give it an "
+                f"`artifact` or its buildspec `artifacts`, or deploy the commit with `inputs: [source]`"
+                + self._buildspec_problem
+            )
         inputs = self._read_inputs(fields, *(self._deployable or [SOURCE]))
         if len(inputs) > 1:
             raise fields["inputs"].error(f"a deployment takes one artifact, found {len(inputs)}")

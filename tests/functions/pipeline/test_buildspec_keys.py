@@ -154,7 +154,10 @@ async def test_the_artifact_of_a_generated_buildspec_is_neither_dropped_nor_over
 @pytest.mark.parametrize(
     ("pipeline", "text", "expected"),
     [
-        (build_pipeline(), BUILD, "source"),
+        (build_pipeline(), BUILD, "the action build has no artifact"),
+        (build_pipeline().replace("buildspec: buildspec.yml", "commands: [make]"), "", "build has no artifact"),
+        (build_pipeline(deploy="inputs: [source]"), BUILD, "source"),
+        (build_pipeline().replace("category: Build", "category: Test"), BUILD, "source"),
         (build_pipeline("artifact: {files: [page]}"), BUILD, "build"),
         (build_pipeline("artifact: {}"), PAGE, "build"),
         (build_pipeline().replace("buildspec.yml", json.dumps(PAGE.replace("page", "./a/./b"))), "", "build"),
