@@ -8,10 +8,12 @@ import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import httpx
 import pytest
+from tests.clients import peers
 from tests.conftest import missing
 from tests.runtime.cli.commands import Sixfold
 from tests.support import programs
@@ -27,7 +29,6 @@ from sixfold.files import system_file
 EXAMPLE = Path("examples/07-encrypted-configuration")
 COMMANDS = [line for block in Page(ROOT / EXAMPLE / "README.md").blocks if block.kind == "bash" for line in block.lines]
 PASSWORD = "correct-horse"
-ROLE_ENVIRONMENT = "set -a; . /var/lib/sixfold-agent/role/greeter.env"
 
 
 def test_the_page_has_at_most_eight_commands() -> None:
@@ -53,7 +54,6 @@ def type_command(command: str, clone: Path, machine: SystemdMachine) -> None:
     environment["HOME"] = str(clone)
     result = subprocess.run(["bash", "-c", command], cwd=clone, env=environment, capture_output=True, text=True)
     assert result.returncode == 0, f"{command}\n{result.stdout}\n{result.stderr}\n{read_log(machine)}"
-    print(result.stdout)
 
 
 def read_log(machine: SystemdMachine) -> str:
@@ -75,7 +75,9 @@ def find_files_with(machine: SystemdMachine, *secrets: str) -> list[Path]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_pushed_service_decrypts_its_secret_also_after_a_reboot(sops: Path, tmp_path: Path) -> None:
+def test_a_pushed_service_decrypts_its_secret_also_after_a_reboot(
+    sops: Path, python_of: Callable[[str], str], tmp_path: Path
+) -> None:
     if reason := programs.provide("curl"):
         missing(reason)
     clone = tmp_path / "clone"
@@ -104,14 +106,16 @@ def test_a_pushed_service_decrypts_its_secret_also_after_a_reboot(sops: Path, tm
         assert machine.run("systemctl", "show", "--value", "--property=NRestarts", "greeter").stdout == "0\n"
         assert len(sixfold.json("deploy", "list")) == 1
 
-        def run_as(user: str, script: str) -> subprocess.CompletedProcess[str]:
-            shell = ("env", "-i", "PATH=/usr/local/bin:/usr/bin", "sh", "-c", f"{ROLE_ENVIRONMENT}; {script}")
+        def run_as(user: str, script: str, role_user: str = "greeter") -> subprocess.CompletedProcess[str]:
+            load_role = f"set -a; . /var/lib/sixfold-agent/role/{role_user}.env"
+            shell = ("env", "-i", "PATH=/usr/local/bin:/usr/bin", "sh", "-c", f"{load_role}; {script}")
             return machine.run("setpriv", f"--reuid={user}", "--regid=nogroup", "--clear-groups", *shell)
 
         assert run_as("greeter", "sops decrypt /srv/greeter/secrets.yaml").stdout == f"PASSWORD: {PASSWORD}\n"
-        assert "permission denied" in " ".join(
-            run_as("daemon", "sops decrypt /srv/greeter/secrets.yaml").stderr.split()
-        )
+        other_user = run_as("daemon", "sops decrypt /srv/greeter/secrets.yaml")
+        assert (other_user.stdout, "denied" in other_user.stderr) == ("", True), other_user.stderr
+        aws = f"{python_of(peers.AWSCLI)} -m awscli sts get-caller-identity --query Arn --output text"
+        assert run_as("root", aws, "root").stdout.endswith(":assumed-role/greeter/web-1\n")
         fetch = 'curl -s -H "Authorization: $(cat $AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE)" $AWS_CONTAINER_CREDENTIALS_FULL_URI'
         credentials = json.loads(run_as("greeter", fetch).stdout)
         operator_key = (clone / ".sixfold/credentials/bootstrap.token").read_text().strip()

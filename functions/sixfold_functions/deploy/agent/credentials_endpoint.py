@@ -60,6 +60,8 @@ class CredentialsServer:
         while True:
             try:
                 connection, _ = self._listener.accept()
+            except ConnectionAbortedError:
+                continue
             except OSError:
                 if self._is_closed:
                     return
