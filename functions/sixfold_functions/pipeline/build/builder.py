@@ -59,10 +59,11 @@ _MEMORY_POLL_S, _DISK_POLL_S = 0.1, 0.5
 """Minimum time between two measurements. A slow measurement is repeated less often."""
 _EXPANDED = re.compile(r"\$([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}", re.ASCII)
 _TIME_LIMIT = "TimeLimitExceeded"
-_NO_NETWORK = (
-    "this build had no network; if it needs one, set `network: true` in pipeline.yaml, or `Network` to `true` in the "
-    "action's configuration"
+_OFFLINE = "this build has no network"
+_NETWORK_ADVICE = (
+    "if it needs one, set `network: true` in pipeline.yaml, or `Network` to `true` in the action's configuration"
 )
+_NO_NETWORK = f"this build had no network; {_NETWORK_ADVICE}"
 _NETWORK_ERROR = re.compile(
     r"network is unreachable|failure in name resolution|name or service not known|nodename nor servname"  # libc
     r"|establish a new connection|cannot connect to proxy|dns error"  # pip, uv
@@ -106,6 +107,7 @@ class Build:
         self._tests: reports.Tests | None = None
         self._activity = "preparing the build"
         self._commands = 0
+        self._is_offline = False
         self._may_need_network = False
         """Whether a command has failed, or has not ended, in a build without network."""
         self._shell: Shell | None = None
@@ -193,6 +195,9 @@ class Build:
         self._options = options = buildspec.parse_options(self._work.action)
         self._inputs = _order_inputs(self._work)
         await self._authorize()
+        self._is_offline = await asyncio.to_thread(isolation.is_offline, options)
+        if self._is_offline:  # first, because tools may retry for minutes before they fail
+            self._log.write_line(f"{_OFFLINE}; {_NETWORK_ADVICE}")
         async with (
             build_user.reserve_user(container=bool(options.image)) as user,
             contextlib.AsyncExitStack() as exit_stack,
@@ -207,10 +212,6 @@ class Build:
                     self._may_need_network = self._is_offline
                     await self._shell.terminate()
                 raise
-
-    @property
-    def _is_offline(self) -> bool:
-        return self._isolation.confined and not self._options.network
 
     async def _authorize(self) -> None:
         work, options = self._work, self._options
@@ -421,7 +422,8 @@ class Build:
             self._activity = f"{phase.name} command {number} of {len(commands)} ({_shorten(command)})".lstrip()
             total = sum(len(spec_phase.commands) + len(spec_phase.final) for spec_phase in spec.phases)
             percent = min(99, 100 * (self._commands - 1) // total)
-            self.progress = msgspec.structs.replace(self.progress, summary=self._activity, percent=percent)
+            summary = f"{_OFFLINE}; {self._activity}" if self._is_offline else self._activity
+            self.progress = msgspec.structs.replace(self.progress, summary=summary, percent=percent)
             self._log.write_line(f"[{f'{phase.name} {number}'.lstrip()}/{len(commands)}] {command}")
             code = await shell.run(
                 command,

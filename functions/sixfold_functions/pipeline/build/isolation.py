@@ -58,6 +58,11 @@ class Isolation:
         return INSIDE if self.confined else self.directory
 
 
+def is_offline(options: BuildOptions) -> bool:
+    """Returns whether `plan` cuts a build off from the network. That needs a container or a sandbox."""
+    return not options.network and (bool(options.image) or not sandbox.unavailable_reason())
+
+
 def plan(
     data_dir: Path, run: str, directory: Path, options: BuildOptions, user: BuildUser | None, readable: Iterable[Path]
 ) -> Isolation:

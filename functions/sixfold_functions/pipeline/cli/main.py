@@ -112,8 +112,9 @@ def _build_execution_wait(execution: Execution) -> Wait:
 
 
 def _describe_progress(execution: Execution) -> str:
-    names = [run.name for run in execution.runs if run.status == model.IN_PROGRESS]
-    return f"in progress: {', '.join(names)}" if names else f"it is {execution.phase.value}"
+    running = [run for run in execution.runs if run.status == model.IN_PROGRESS]
+    names = [f"{run.name} ({view.get_first_line(run.summary)})" if run.summary else run.name for run in running]
+    return output.escape_control(f"in progress: {', '.join(names)}") if names else f"it is {execution.phase.value}"
 
 
 async def _report_execution(process: Process, execution: Execution, *, follow: bool, as_json: bool) -> Result:

@@ -204,7 +204,7 @@ def render_tree(execution: ExecutionView) -> RenderableType:
             )
             for failure in action.tests.failures[:FAILED_TESTS_MAX] if action.tests else ():
                 leaf.add(
-                    f"[red]{output.escape_markup(failure.name)}[/red] {output.escape_markup(_get_first_line(failure.message))}"
+                    f"[red]{output.escape_markup(failure.name)}[/red] {output.escape_markup(get_first_line(failure.message))}"
                 )
             if action.log_tail:
                 command = f"sixfold pipeline logs {execution.name} --action {action.name}"
@@ -228,10 +228,11 @@ def _format_summary(action: ActionView) -> str:
         *([f"attempt {action.attempts}"] if action.attempts > 1 else []),
         *([f"ran {action.starts} times, because its builder was interrupted"] if action.starts > 1 else []),
     ]
-    return f"{output.escape_markup(_get_first_line(action.summary))} [dim]{', '.join(notes)}[/dim]"
+    return f"{output.escape_markup(get_first_line(action.summary))} [dim]{', '.join(notes)}[/dim]"
 
 
-def _get_first_line(text: str) -> str:
+def get_first_line(text: str) -> str:
+    """Returns as much of a summary or a message as fits into one line."""
     return text.partition("\n")[0][:120]
 
 

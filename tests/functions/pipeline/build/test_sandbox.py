@@ -19,6 +19,7 @@ from tests.conftest import missing
 from tests.functions.deploy.local_system import write_files
 from tests.functions.pipeline.build.machine import ROLE, WAIT, Machine, start_machine
 from tests.support import leftovers, users
+from tests.support.waiting import eventually
 
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions import sandbox
@@ -120,6 +121,20 @@ async def test_a_build_that_fails_without_network_says_so(machine: Machine) -> N
     assert (advice in report.log_tail, advice in report.summary) == (True, False)
     for report, _ in (await machine.build("false", network=True), await machine.build("true")):
         assert advice not in await machine.log(report.run)
+
+
+@pytest.mark.slow
+async def test_a_build_says_from_its_start_that_it_has_no_network(machine: Machine) -> None:
+    notice = "this build has no network"
+    work = await machine.start(machine.create_work(WAIT))
+    directory = await machine.wait_until_running(work)
+    assert (await machine.log(work.run)).startswith(f"== {notice}")
+    [progress, *_] = await eventually(lambda: machine.reports(work), "the build reports its progress")
+    assert progress.summary.startswith(notice)
+    (directory / "go").touch()
+    await machine.wait_for_result(work)
+    report, _ = await machine.build("true", network=True)
+    assert notice not in await machine.log(report.run)
 
 
 def test_only_a_network_error_counts_as_one() -> None:
