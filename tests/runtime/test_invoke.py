@@ -97,6 +97,7 @@ async def test_the_ids_of_outputs_depend_on_the_source_and_the_id_of_the_event()
         ('{"who": "ada", "cents": 1, "cent": 1}', "field cent: .*did you mean cents"),
         ('{"who": "ada", "cents": 99999999999999999999}', "does not fit|expected int"),
         ('{"specversion": "1.0", "type": "bought", "data_base64": "?"}', "not an Avro body in base64"),
+        ('{"specversion": "1.0", "type": "bought", "data_base64": "é"}', "field data_base64: not an Avro body"),
     ],
 )
 async def test_invalid_json_is_reported_with_its_field(data: str, expected_message: str) -> None:

@@ -7,7 +7,6 @@ with `emit=True`. External side effects of the handler (files, calls to other sy
 from __future__ import annotations
 
 import base64
-import binascii
 import contextlib
 import traceback
 import uuid
@@ -176,7 +175,7 @@ def read_event(
         try:
             body = base64.b64decode(envelope["data_base64"], validate=True)
             return process.registry.decode_as(cls, body), attributes
-        except (binascii.Error, TypeError, DecodeError) as error:
+        except (ValueError, TypeError, DecodeError) as error:  # text that is not ASCII gives a plain ValueError
             raise EventDataError(f"not an Avro body in base64: {error}", field="data_base64") from error
     return json_format.convert(cls, envelope.get("data") if envelope else raw), attributes
 
