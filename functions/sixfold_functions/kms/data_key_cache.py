@@ -7,6 +7,7 @@ age. Entries are separate for each caller, so that a caller never gets a data ke
 from __future__ import annotations
 
 import asyncio
+import bisect
 import collections
 import concurrent.futures
 import dataclasses
@@ -202,7 +203,8 @@ class DataKeyCache:
             with self._lock:
                 entry = _Entry(key, started_s + self._limits.age_max_s)
                 self._entries[name] = entry
-                self._by_age.append((entry.expires_s, name, entry))
+                # Requests can end in another order than they started.
+                bisect.insort(self._by_age, (entry.expires_s, name, entry), key=lambda queued: queued[0])
                 use(entry)
                 while len(self._entries) > self._limits.entries_max:
                     self._entries.popitem(last=False)

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
+from tests.support.waiting import eventually
 
 from sixfold import errors
 from sixfold.bus.base import BusUnavailableError
@@ -59,6 +60,21 @@ async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
     assert (await cache.get_encryption_key(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
     counts = cache.get_counts()
     assert (counts.hits, counts.misses, counts.dropped_uses) == (2, 2, 1)
+
+
+async def test_the_key_of_a_slow_request_expires_before_keys_that_arrived_earlier() -> None:
+    clock, slow, fast = ManualClock(), FakeKeyService(), FakeKeyService()
+    cache, slow.gate = data_key_cache.DataKeyCache(clock=clock), asyncio.Event()
+    first = asyncio.create_task(cache.get_decryption_key(slow, b"first", CONTEXT))
+    await eventually(lambda: slow.decrypted, "the first request has started")
+    clock.advance(30)
+    await cache.get_decryption_key(fast, b"second", CONTEXT)
+    slow.gate.set()
+    await first
+    clock.advance(270)
+    await cache.get_decryption_key(slow, b"first", CONTEXT)
+    await cache.get_decryption_key(fast, b"second", CONTEXT)
+    assert (slow.decrypted, fast.decrypted) == (2, 1)
 
 
 async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
