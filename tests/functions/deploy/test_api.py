@@ -235,6 +235,16 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
     ):
         listed = cloud.api.list_deployments(**names, **filters)["deployments"]
         assert listed == [deployment["deploymentId"] for deployment in expected]
+    stored = first["revision"]["s3Location"]
+    for members, code in (
+        ({"eTag": "made-up"}, "INVALID_REVISION"),
+        ({"version": "made-up"}, "INVALID_REVISION"),
+        ({"eTag": f'"{stored["key"]}-1"'}, None),
+    ):
+        revision = {"revisionType": "S3", "s3Location": {**stored, **members}}
+        deployment_id = cloud.api.create_deployment(**names, revision=revision)["deploymentId"]
+        ended = cloud.wait_for_status(deployment_id, "Succeeded", "Failed")
+        assert ended.get("errorInformation", {}).get("code") == code, members
 
 
 def test_of_concurrent_calls_one_creates_the_application_and_one_the_deployment(cloud: Cloud) -> None:

@@ -53,6 +53,8 @@ VALIDATED_MAX = 1024
 """Number of artifacts that a process remembers as valid."""
 _DOWNLOAD_S_MAX = 1200
 _REDIRECTS_MAX = 5
+_NO_VERSION = "null"
+"""S3's version of an object in a bucket without versions."""
 _INVALID, _MISSING = "INVALID_REVISION", "REVISION_MISSING"
 _OWNER, _REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}", r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,100}"
 _TOKEN_NAME = re.compile(rf"{_OWNER}(/{_REPOSITORY})?")
@@ -162,9 +164,11 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     check.
     """
     s3, github = location.s3, location.github
-    if s3 and s3.bucket == owners.BUCKET and s3.bundle_type == "tgz":
-        _check_digest(s3.key, expected)
-        return s3.key
+    if s3 and s3.bucket == owners.BUCKET:
+        _check_object(s3, e_tag=uploads.format_etag(s3.key), version=_NO_VERSION)
+        if s3.bundle_type == "tgz":
+            _check_digest(s3.key, expected)
+            return s3.key
     if s3 and uploads.is_own_bucket(s3.bucket):
         chunks = _from_upload(process, s3)
     elif s3:
@@ -200,6 +204,14 @@ def _check_digest(actual: str, expected: str) -> None:
         )
 
 
+def _check_object(location: _S3Location, *, e_tag: str, version: str) -> None:
+    """Raises PlanError if `location` names another ETag or version than the object has."""
+    url = f"s3://{location.bucket}/{location.key}"
+    for name, actual, expected in (("eTag", e_tag, location.e_tag.strip('"')), ("version", version, location.version)):
+        if expected and actual != expected:
+            raise PlanError(_INVALID, f"{url} has the {name} {actual[:200]}; expected {expected}. Check who changed it")
+
+
 def _too_large_error() -> PlanError:
     return PlanError(_INVALID, f"the revision is larger than {bundle.DOWNLOAD_BYTES_MAX} bytes; make it smaller")
 
@@ -220,9 +232,7 @@ async def _from_upload(process: Process, location: _S3Location) -> AsyncGenerato
             f"{url} was not uploaded to Sixfold{version}, or has expired; upload it with `aws s3 cp`. Another store "
             f"needs {S3_ENDPOINT}, and a bucket whose name does not start with {uploads.BUCKET_PREFIX}",
         )
-    actual, expected = uploads.format_etag(upload.digest), location.e_tag.strip('"')
-    if expected and actual != expected:
-        raise PlanError(_INVALID, f"{url} has the eTag {actual}; expected {expected}. Check who changed it")
+    _check_object(location, e_tag=uploads.format_etag(upload.digest), version=location.version)
     async for chunk in process.objects.open(uploads.build_owner(upload), upload.digest):
         yield chunk
 
@@ -235,12 +245,8 @@ async def _from_s3(location: _S3Location) -> AsyncGenerator[bytes]:
     options: GetOptions = {"version": location.version} if location.version else {}
     try:
         result = await obstore.get_async(_open_s3_store(location.bucket), location.key, options=options)
-        actual = {"eTag": (result.meta["e_tag"] or "").strip('"'), "version": result.meta["version"] or "null"}
-        for name, expected in (("eTag", location.e_tag.strip('"')), ("version", location.version)):
-            if expected and actual[name] != expected:
-                raise PlanError(
-                    _INVALID, f"{url} has the {name} {actual[name][:200]}; expected {expected}. Check who changed it"
-                )
+        e_tag = (result.meta["e_tag"] or "").strip('"')
+        _check_object(location, e_tag=e_tag, version=result.meta["version"] or _NO_VERSION)
         if result.meta["size"] > bundle.DOWNLOAD_BYTES_MAX:
             raise _too_large_error()
         async for chunk in result.stream(min_chunk_size=content_store.CHUNK_BYTES):
