@@ -74,6 +74,8 @@ class Supervisor:
         self._rng = rng or random.Random()  # noqa: S311 (jitter, no secret)
         self._policy = policy
         self._children: dict[str, Child] = {}
+        self._stopped_children: set[Child] = set()
+        """Those whose last command was a stop. The start of the system leaves them out."""
         self._bus: bus.Bus | None = None
         self._listen: socket.socket | None = None
         self._gateway_url = ""
@@ -148,19 +150,27 @@ class Supervisor:
         """
         if not all(name in self._children for name in names):
             await self.plan()
-        selected = control.select_names(names, list(self._children))
-        await asyncio.gather(*(self._children[name].start(crashes_max=control.CRASHES_MAX) for name in selected))
+        children = self._select(names)
+        self._stopped_children.difference_update(children)
+        await asyncio.gather(*(child.start(crashes_max=control.CRASHES_MAX) for child in children))
 
     async def stop(self, names: Sequence[str]) -> None:
         """Stops the processes that `names` select. Returns when they have ended. Raises UsageError for an unknown name."""
-        await _stop_in_order([self._children[name] for name in control.select_names(names, list(self._children))])
+        children = self._select(names)
+        self._stopped_children.update(children)
+        await _stop_in_order(children)
+
+    def _select(self, names: Sequence[str]) -> list[Child]:
+        return [self._children[name] for name in control.select_names(names, list(self._children))]
 
     async def remove(self, names: Sequence[str]) -> None:
         """Stops the processes with exactly these names and forgets them. Ignores unknown names."""
         for name in names:
             if child := self._children.get(name):
+                self._stopped_children.add(child)
                 await child.stop()
                 self._children.pop(name, None)
+                self._stopped_children.discard(child)
                 await child.close()
 
     def kill(self) -> None:
@@ -258,17 +268,25 @@ class Supervisor:
 
     async def _start_all(self) -> None:
         # No time limit: without the root key, this zone's functions would reject their share of all zones' requests.
-        await asyncio.gather(*(child.start() for child in self._children.values() if child.spec.stage < 0))
+        first_children = [child for child in self._children.values() if child.spec.stage < 0]
+        await asyncio.gather(*(self._try_start(child, crashes_max=None) for child in first_children))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(START_WAIT_S):
                 for stage in sorted({child.spec.stage for child in self._children.values()}):
                     await asyncio.gather(
-                        *(_try_start(child) for child in self._children.values() if child.spec.stage == stage)
+                        *(self._try_start(child) for child in self._children.values() if child.spec.stage == stage)
                     )
         # If a stage does not get ready, later ones are started anyway and wait for it themselves.
         for child in self._children.values():
-            child.apply(ChildEvent.START)
+            if child not in self._stopped_children:
+                child.apply(ChildEvent.START)
         _notify(lambda: self._status_listener.on_started(self.status()))
+
+    async def _try_start(self, child: Child, *, crashes_max: int | None = control.CRASHES_MAX) -> None:
+        """Starts a process, unless it was stopped. Returns when it is ready, or has crashed `crashes_max` times."""
+        if child not in self._stopped_children:
+            with contextlib.suppress(control.ControlError):
+                await child.start(crashes_max=crashes_max)
 
     async def _stop_all(self) -> None:
         for stage in sorted({child.spec.stage for child in self._children.values()}, reverse=True):
@@ -285,12 +303,6 @@ async def _stop_in_order(children: Sequence[Child]) -> None:
         await child.stop()
 
     await asyncio.gather(*map(stop, children))
-
-
-async def _try_start(child: Child) -> None:
-    """Starts a process. Returns when it is ready, or has crashed so often that waiting is useless."""
-    with contextlib.suppress(control.ControlError):
-        await child.start(crashes_max=control.CRASHES_MAX)
 
 
 def start_fork_server(settings: plan.Settings) -> spawn.ForkServer | None:

@@ -184,6 +184,31 @@ async def test_a_full_disk_prevents_neither_restarts_nor_the_stop(tmp_path: Path
         assert system_file.read(disk) is None
 
 
+@pytest.mark.slow
+async def test_a_process_that_is_stopped_during_the_start_stays_stopped(tmp_path: Path) -> None:
+    """One is stopped while it starts, the other before its stage begins."""
+    started: asyncio.Future[control.SystemStatus] = asyncio.Future()
+    stops: list[asyncio.Task[None]] = []
+
+    class Listener(Quiet):
+        def on_change(self, status: control.SystemStatus) -> None:
+            if not stops:
+                stops.append(asyncio.create_task(system.stop([])))
+
+        def on_started(self, status: control.SystemStatus) -> None:
+            started.set_result(status)
+
+    settings, catalog = plan.Settings(data_dir=tmp_path, port=0), Catalog((SYSTEM, AGENTS))
+    system = supervisor.Supervisor(settings, catalog, status_listener=Listener(tmp_path / "said"), policy=QUICK)
+    work = asyncio.create_task(system.run())
+    try:
+        states = {process.name: process.state for process in (await started).processes}
+        assert states == {"gateway": "stopped", "deploy.agent.i-1": "stopped"}
+    finally:
+        system.stopping.set()
+        await asyncio.gather(work, *stops)
+
+
 TOPICS = (bus.TopicSpec(name="paid", partitions=3),)
 
 
