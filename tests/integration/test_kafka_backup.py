@@ -49,6 +49,12 @@ async def system(
     await system.backup.close()
 
 
+async def override_setting(system: System, topic: str, name: str, value: str | None) -> str | None:
+    """Sets a Kafka setting of a topic, and returns its previous override."""
+    async with KafkaBus(system.bus.url.removeprefix("kafka://"), data_dir=system.data_dir, clock=system.clock) as bus:
+        return await kafka_admin.override_setting(bus.build_context().admin, topic, name, value, system.clock)
+
+
 @pytest.fixture
 async def producer(kafka_bootstrap: str, names: naming.Names) -> AsyncIterator[Any]:
     async with AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("producer")) as producer:
@@ -131,20 +137,14 @@ async def test_a_record_from_the_future_is_restored(
 ) -> None:
     bus, topic = system.bus, names("orders")
     future_ms = int(system.clock.now() + 7200) * 1000
-
-    async def set_limit(value: str | None) -> str | None:
-        async with KafkaBus(bus.url.removeprefix("kafka://"), data_dir=system.data_dir, clock=system.clock) as other:
-            topic_admin = other.build_context().admin
-            return await kafka_admin.override_setting(topic_admin, topic, importer.AHEAD_SETTING, value, system.clock)
-
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
-    await set_limit(str(10**9))
+    await override_setting(system, topic, importer.AHEAD_SETTING, str(10**9))
     await bus.publish([NewRecord(topic, b"early", timestamp_ms=future_ms)])
     await system.step()
     await names.delete_all(cluster)
     await system.run_restore(bus_url=bus.url)
     assert [record.timestamp_ms for record in await records(bus, topic)] == [future_ms]
-    assert await set_limit(None) is None, "the limit applies again"
+    assert await override_setting(system, topic, importer.AHEAD_SETTING, None) is None, "the limit applies again"
 
 
 @pytest.mark.slow
@@ -171,10 +171,18 @@ async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     assert sorted(os.listdir(target)) == ["artifacts", "backup", "kms"]
     await names.delete_all(cluster)
     target = target.with_name("again")
+    await bus.create_topics([TopicSpec(name=topic, partitions=1)])
+    prepared = {"segment.ms": "777777", "compression.type": "gzip"}
+    for name, value in prepared.items():
+        await override_setting(system, topic, name, value)
     with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - stands for a crash
         patched.setattr(importer.KafkaImporter, "_commit_offsets", None)
         await restore_and_read(bus_url=bus.url)
+    with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - after the topic was deleted
+        patched.setattr(kafka_admin.TopicAdmin, "create", None)
+        await restore_and_read(bus_url=bus.url)
     assert await restore_and_read(bus_url=bus.url) == [b"backed up"]
+    assert {name: await override_setting(system, topic, name, None) for name in prepared} == prepared
 
 
 async def test_a_destroyed_domain_key_is_in_no_restore_and_the_other_keys_are(

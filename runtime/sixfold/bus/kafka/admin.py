@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import structlog
@@ -280,8 +280,13 @@ class TopicAdmin:
         """Removes a topic from the cache, because it may have been deleted."""
         self._cache.pop(name, None)
 
-    async def create(self, declared: Sequence[TopicSpec]) -> None:
-        """Creates missing topics and waits until they have leaders. Raises TopicConflictError."""
+    async def create(
+        self, declared: Sequence[TopicSpec], overrides: Mapping[str, Mapping[str, str]] | None = None
+    ) -> None:
+        """Creates missing topics and waits until they have leaders. Raises TopicConflictError.
+
+        A topic that is in `overrides` gets exactly these Kafka settings, instead of those of its spec.
+        """
         for spec in declared:
             validation.check_topic(spec)
         existing = await self.describe([spec.name for spec in declared]) if declared else {}
@@ -297,6 +302,8 @@ class TopicAdmin:
             return
         racks = await self.fetch_racks() if any(spec.replica_zones for spec in missing) else {}
         new_topics = [self._new_topic(spec, topic_config.assign_replicas(spec, racks)) for spec in missing]
+        for new_topic in new_topics:
+            new_topic.topic_configs = (overrides or {}).get(new_topic.name, new_topic.topic_configs)
         deadline = self._clock.monotonic() + TOPIC_CHANGE_TIMEOUT_S
         while (new_topics := await self._request_topics(new_topics)) and self._clock.monotonic() < deadline:
             await self._clock.sleep(_RECREATE_POLL_S)
@@ -547,6 +554,12 @@ async def override_setting(
             raise BusUnavailableError(f"topic {topic!r} did not get the new value of {name} in time; try again")
         await clock.sleep(_SETTING_POLL_S)
     return previous
+
+
+async def fetch_overrides(admin: TopicAdmin, topic: str) -> dict[str, str]:
+    """Returns the Kafka settings that were set for this topic, and are not inherited from the broker."""
+    _, overrides = await _describe_settings(admin, topic)
+    return overrides
 
 
 async def _describe_settings(admin: TopicAdmin, topic: str) -> tuple[dict[str, str], dict[str, str]]:

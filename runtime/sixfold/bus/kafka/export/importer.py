@@ -69,6 +69,15 @@ class _Partition:
     """Three numbers for each batch: its base offset, and its position and size in the file."""
 
 
+class _Journal(msgspec.Struct):
+    """What the next attempt must know if an import is interrupted."""
+
+    topic_ids: list[str] = []
+    """The topics that the import fills. The next attempt deletes them."""
+    prepared_settings: dict[str, dict[str, str]] = {}
+    """The Kafka settings of the topics that existed before the import, by name. They are created with them again."""
+
+
 class KafkaImporter:
     """Restores an exported bus into a Kafka cluster (implements `changes.Importer`).
 
@@ -117,10 +126,11 @@ class KafkaImporter:
         async with self._open_bus() as bus:
             context = bus.build_context()
             progress("the topics on Kafka")
-            specs = await self._create_topics(bus, context)
+            journal = self._read_journal()
+            specs = await self._create_topics(bus, context, journal)
             versions = await context.admin.fetch_versions(specs) if specs else {}
-            new_ids = " ".join(version.topic_id.hex() for version in versions.values())
-            private_files.replace(self._journal, new_ids.encode())
+            journal.topic_ids = [version.topic_id.hex() for version in versions.values()]
+            self._write_journal(journal)
             sources = {
                 positions.shorten_topic_id(bytes.fromhex(topic.id)): log._replace(leader_epoch=positions.NO_EPOCH)
                 for topic in self._topics.values()
@@ -136,6 +146,15 @@ class KafkaImporter:
             for name, limit in limits.items():
                 await admin.override_setting(context.admin, name, AHEAD_SETTING, limit, context.clock)
 
+    def _read_journal(self) -> _Journal:
+        try:
+            return msgspec.json.decode(self._journal.read_bytes(), type=_Journal)
+        except (FileNotFoundError, msgspec.DecodeError):  # it is empty at first; without it, no topic is deleted
+            return _Journal()
+
+    def _write_journal(self, journal: _Journal) -> None:
+        private_files.replace(self._journal, msgspec.json.encode(journal))
+
     async def _allow_future_timestamps(self, context: ClientContext) -> dict[str, str | None]:
         """Lifts Kafka's limit for each topic with a record from the future. Returns the previous limits by topic."""
         now_ms = clocks.now_ms(context.clock)
@@ -146,16 +165,15 @@ class KafkaImporter:
             for name in names
         }
 
-    async def _create_topics(self, bus: KafkaBus, context: ClientContext) -> dict[str, TopicSpec]:
+    async def _create_topics(self, bus: KafkaBus, context: ClientContext, journal: _Journal) -> dict[str, TopicSpec]:
         """Creates the topics, with retention and compaction turned off. Returns their settings for after the import."""
         brokers = len(await context.admin.fetch_brokers())
         specs = {
             topic.spec.name: msgspec.structs.replace(topic.spec, replication=min(topic.spec.replication or 1, brokers))
             for topic in self._topics.values()
         }
-        journaled_ids = self._journal.read_text().split() if self._journal.exists() else []
         versions = await context.admin.fetch_versions(await context.admin.describe(None))
-        leftover_topics = [name for name, version in versions.items() if version.topic_id.hex() in journaled_ids]
+        leftover_topics = [name for name, version in versions.items() if version.topic_id.hex() in journal.topic_ids]
         prepared = sorted(specs.keys() & versions.keys() - set(leftover_topics))
         partitions = [TopicPartition(name, index) for name in prepared for index in range(versions[name].partitions)]
         for partition, end in (await _fetch_ends(context, partitions)).items():
@@ -164,6 +182,9 @@ class KafkaImporter:
                     f"expected a cluster without the topics of the backup, found {partition.topic!r} at {context.bootstrap} "
                     f"with {'records' if end else 'more partitions'}; nothing was changed there"
                 )
+        for name in prepared:
+            journal.prepared_settings[name] = await admin.fetch_overrides(context.admin, name)
+        self._write_journal(journal)
         for name in leftover_topics:
             await bus.delete_topic(name)
         unlimited = {
@@ -176,8 +197,9 @@ class KafkaImporter:
             )
             for name, spec in specs.items()
         }
-        await bus.create_topics([spec for name, spec in unlimited.items() if name not in prepared])
-        for name in prepared:
+        missing = [spec for name, spec in unlimited.items() if name not in prepared]
+        await context.admin.create(missing, journal.prepared_settings)
+        for name in specs.keys() & journal.prepared_settings.keys():
             await bus.alter_topic(unlimited[name])
         return specs
 
