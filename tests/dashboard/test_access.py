@@ -17,6 +17,7 @@ import pytest
 import pytest_asyncio
 from tests.dashboard import shop
 from tests.dashboard.pages import fetch_page, find_actions, read_secret, send, sign_token, sign_token_of_role
+from tests.functions.iam import principals
 from tests.functions.kms.local_system import System, run_kms
 from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
@@ -182,6 +183,11 @@ async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system:
         assert (await send(system, "POST", f"pages/{page}", everything, {"action": ""})).status_code == 403, page
         assert "page" in await fetch_page(system, page, sign_token(system))
     assert "Trust policy" in str(await fetch_page(system, "roles?role=everything", everything))
+    untagged = {"Null": {"iam:ResourceTag/open": "true"}}
+    by_tag = {"Effect": "Deny", "Action": "iam:GetRole", "Resource": "*", "Condition": untagged}
+    await principals.create_role(system, "open", principals.trust("000000000000"), Tags=[{"Key": "open", "Value": ""}])
+    listing = str(await fetch_page(system, "roles", await as_role(system, "limited", ["iam:*"], by_tag)))
+    assert ("'role': 'open'" in listing, "'role': 'limited'" in listing) == (True, False), "links follow the tags"
 
 
 @pytest.mark.slow

@@ -33,6 +33,7 @@ from sixfold_functions.iam.authorization import Caller, format_session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
+from sixfold_functions.policy import condition_keys
 from sixfold_functions.policy.arns import REGIONAL_SERVICES
 from sixfold_functions.policy.document import Verdict
 
@@ -328,7 +329,7 @@ class ApiCall:
         request_tags = _as_map(self.parameters.get("tags") or self.parameters.get("Tags") or ())
         keys = (*request_tags, *self.parameters.get("TagKeys", ()), *self.parameters.get("tagKeys", ()))
         request_context = {
-            **{f"aws:ResourceTag/{key}": (value,) for key, value in _as_map(tags).items()},
+            **condition_keys.from_tags(resource, _as_map(tags)),
             **{f"aws:RequestTag/{key}": (value,) for key, value in request_tags.items()},
             **({"aws:TagKeys": keys} if keys else {}),
             **(context or {}),

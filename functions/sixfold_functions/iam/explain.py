@@ -93,7 +93,7 @@ def explain(
     identity_policies, boundary, session_policies = authorization.collect_policies(directory, caller.session)
     role = directory.roles.get(resource.rpartition("/")[2])
     if action == trust_policy.ASSUME and role is not None:
-        context = {**condition_keys.from_resource_tags(role.event.tags), **context}
+        context = {**condition_keys.from_identity_tags(role.event.tags), **context}
     request = Request(action, resource, {**authorization.build_principal_context(directory, caller, now_s), **context})
     granting = [(f"identity policy {named_policy.label}", named_policy.policy) for named_policy in identity_policies]
     restricting = [

@@ -22,6 +22,8 @@ REQUEST_TAG = "aws:RequestTag/"
 """Prefix for the tags in a request."""
 RESOURCE_TAG = "aws:ResourceTag/"
 """Prefix for the tags of the resource."""
+IDENTITY_TAG = "iam:ResourceTag/"
+"""Second prefix for the tags of the resource, if it is a user or a role. Other resources of IAM do not have it."""
 EVERY_CALL = ("aws:CurrentTime", "aws:EpochTime", "aws:RequestedRegion", "aws:SecureTransport", "aws:SourceIp")
 """Keys that every request has."""
 NAMES = (
@@ -113,8 +115,9 @@ NAMES = (
     "sts:TransitiveTagKeys",
 )
 FEDERATION_KEYS = (*EVERY_CALL, "sts:DurationSeconds", "sts:RoleSessionName")
-"""Keys that a trust policy for web identities can use, in addition to the token's claims."""
-FAMILIES = (TAG, ENCRYPTION_CONTEXT, REQUEST_TAG, RESOURCE_TAG)
+"""Keys that a trust policy for web identities can use, in addition to the token's claims and the role's tags."""
+RESOURCE_TAG_FAMILIES = (RESOURCE_TAG, IDENTITY_TAG)
+FAMILIES = (TAG, ENCRYPTION_CONTEXT, REQUEST_TAG, *RESOURCE_TAG_FAMILIES)
 """Prefixes that a permission policy can use. A new service adds its own."""
 
 
@@ -130,6 +133,7 @@ _NEVER_SET = (
     "aws:referer", "aws:resourceorg", "aws:sourceorg", "aws:sourcevpc", "aws:useragent", "aws:vpcsourceip",
     "iam:associatedresourcearn", "iam:awsservicename", "kms:viaservice",
 )  # fmt: skip
+_IDENTITY_ARN = re.compile(r"arn:aws:iam::\d*:(user|role)/")
 _OTHER_SERVICE = re.compile(r"(?!(aws|codecommit|codedeploy|codepipeline|iam|kms|sixfold|sts):)[a-z0-9-]+:[^/].*")
 """A key of a service that has no keys here, such as `s3:prefix`."""
 
@@ -160,6 +164,16 @@ def from_resource_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
     return {f"{RESOURCE_TAG}{name}": (value,) for name, value in tags.items()}
 
 
+def from_identity_tags(tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+    """Like `from_resource_tags`, for a resource that is a user or a role."""
+    return {f"{family}{name}": (value,) for family in RESOURCE_TAG_FAMILIES for name, value in tags.items()}
+
+
+def from_tags(resource: str, tags: Mapping[str, str]) -> dict[str, tuple[str, ...]]:
+    """Returns the condition keys for the tags of any kind of resource, which its ARN tells."""
+    return from_identity_tags(tags) if _IDENTITY_ARN.match(resource) else from_resource_tags(tags)
+
+
 def find_case_duplicates(names: Iterable[str]) -> tuple[str, str] | None:
     """Returns two names that differ only in case, or None."""
     first_by_folded: dict[str, str] = {}
@@ -188,9 +202,11 @@ def find_trust_key_problem(key: str, issuers: Sequence[str]) -> str | None:
 
     `issuers` are the issuers that the policy trusts, as they appear in condition keys.
     """
-    if any(_is_in_family(fold(key), fold(f"{issuer}:")) for issuer in issuers) or fold(key) in _FEDERATION:
+    families = (*(f"{issuer}:" for issuer in issuers), *RESOURCE_TAG_FAMILIES)
+    if any(_is_in_family(fold(key), fold(family)) for family in families) or fold(key) in _FEDERATION:
         return None
-    expected = " or ".join([*(f"{issuer}:CLAIM" for issuer in issuers), *FEDERATION_KEYS])
+    claims = (f"{issuer}:CLAIM" for issuer in issuers)
+    expected = " or ".join([*claims, *FEDERATION_KEYS, *(f"{family}NAME" for family in RESOURCE_TAG_FAMILIES)])
     return f"condition key {key!r} is unknown, and no token would contain it; expected {expected}"
 
 

@@ -7,12 +7,14 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+import botocore.exceptions
 import pytest
 from tests.functions.iam import principals
 from tests.functions.iam.principals import call, rejected
 from tests.functions.kms.local_system import System
 
 from sixfold_functions.iam import aws_policies
+from sixfold_functions.iam.api import service
 
 DECRYPT = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -142,6 +144,49 @@ async def test_a_list_of_awss_policies_loads_no_document(system: System, monkeyp
     page = await call((await principals.operator(system)).list_policies, PathPrefix="/job-function/")
     [billing] = [policy for policy in page["Policies"] if policy["PolicyName"] == "Billing"]
     assert (billing["Arn"], billing["DefaultVersionId"][0]) == ("arn:aws:iam::aws:policy/job-function/Billing", "v")
+
+
+@pytest.mark.parametrize("family", ["aws:ResourceTag", "iam:ResourceTag"])
+async def test_each_call_on_a_user_or_role_has_its_tags(system: System, family: str) -> None:
+    iam, tags = await principals.operator(system), [{"Key": "kept", "Value": "yes"}]
+    deny = {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": {"StringEquals": {f"{family}/Kept": "yes"}}}
+    key = await principals.create_user(system, "alice", principals.ALLOW_ALL, deny)
+    await call(iam.tag_user, UserName="alice", Tags=tags)
+    role = await principals.create_role(system, "r", principals.trust("000000000000"), Tags=tags)
+    await call(iam.create_instance_profile, InstanceProfileName="web")
+    alice = principals.client(system, "iam", key)
+    values: dict[str, Any] = {
+        "UserName": "alice",
+        "RoleName": "r",
+        "PolicySourceArn": role,
+        "AccessKeyId": key["AccessKeyId"],
+        "InstanceProfileName": "web",
+        "PolicyArn": "arn:aws:iam::aws:policy/ReadOnlyAccess",
+        "SSHPublicKeyId": "A" * 20,
+        "PermissionsBoundary": "arn:aws:iam::aws:policy/ReadOnlyAccess",
+        "Encoding": "SSH",
+        "Tags": tags,
+        **dict.fromkeys(("ActionNames", "TagKeys"), ("iam:GetRole",)),
+    }
+    allowed = set()
+    for method, name in alice.meta.method_to_api_mapping.items():
+        shape = alice.meta.service_model.operation_model(name).input_shape
+        if (
+            name in service.OPERATIONS
+            and shape
+            and shape.members.keys() & {"UserName", "RoleName", "PolicySourceArn", "AccessKeyId"}
+        ):
+            parameters = {member: values.get(member, "Active") for member in shape.required_members}
+            try:
+                await call(getattr(alice, method), **parameters)
+            except botocore.exceptions.ClientError as error:
+                if error.response["Error"]["Code"] == "AccessDenied":
+                    continue
+            allowed.add(name)
+    of_other_resources = {"AddUserToGroup", "RemoveUserFromGroup", "RemoveRoleFromInstanceProfile"}
+    assert allowed == {"CreateUser", "CreateRole", *of_other_resources}
+    sts = principals.client(system, "sts", key)
+    assert (await rejected(sts.assume_role, RoleArn=role, RoleSessionName="session"))[0] == "AccessDenied"
 
 
 async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system: System) -> None:

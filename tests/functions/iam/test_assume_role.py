@@ -161,6 +161,18 @@ async def test_a_role_is_for_one_region_and_assumed_by_tls(system: System) -> No
     assert (await rejected(other_region.create_key))[0] == "AccessDeniedException"
 
 
+async def test_a_trust_policy_for_web_identities_can_use_the_roles_tags(system: System) -> None:
+    issuer = development_issuer.format_issuer_url(ISSUER)
+    values = {f"{issuer.removeprefix('https://')}:sub": "alice@example.com"}
+    values |= {"aws:ResourceTag/open": "yes", "iam:ResourceTag/open": "yes"}
+    arn = await principals.create_role(system, "r", principals.web_trust(issuer, {"StringEquals": values}))
+    assume_role = principals.anonymous_sts(system).assume_role_with_web_identity
+    parameters = {"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": system.token()}
+    assert (await rejected(assume_role, **parameters))[0] == "AccessDenied"
+    await call((await principals.operator(system)).tag_role, RoleName="r", Tags=[{"Key": "open", "Value": "yes"}])
+    assert await call(assume_role, **parameters)
+
+
 async def test_a_web_identity_may_have_to_come_by_tls(system: System) -> None:
     issuer = development_issuer.format_issuer_url(ISSUER)
     claims = {f"{issuer.removeprefix('https://')}:sub": "alice@example.com", "aws:RequestedRegion": "local"}

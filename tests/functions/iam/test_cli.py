@@ -216,7 +216,8 @@ async def test_an_explanation_rests_on_what_the_call_would_be(system: System) ->
 
 
 async def test_an_explanation_of_assume_role_knows_the_roles_tags(system: System) -> None:
-    tagged = {"StringEquals": {"aws:ResourceTag/team": "risk"}}
+    tagged = {"StringEquals": {"aws:ResourceTag/team": "risk", "iam:ResourceTag/team": "risk"}}
+    tagged["Null"] = {"iam:ResourceTag/other": "true"}
     await principals.create_user(system, "alice", {**ALLOW_ALL, "Condition": tagged})
     trusted = principals.trust("000000000000", tagged)
     arn = await principals.create_role(system, "r", trusted, Tags=[{"Key": "team", "Value": "risk"}])

@@ -227,7 +227,7 @@ def list_command_surfaces(user: User, arn: str) -> Iterator[Surface]:
 
     def explain() -> bool:
         options = [f"--condition={name}={value}" for name, value in context.items()]
-        options += ["--condition=aws:TagKeys=", "--condition=aws:RequestTag/tier="]
+        options += ["--condition=aws:TagKeys=", "--condition=aws:RequestTag/tier=", "--condition=iam:ResourceTag/tier="]
         with structlog.testing.capture_logs():
             explanation = Sixfold(user.cloud.system.data_dir).json(
                 "policy", "explain", f"user/{user.name}", "codecommit:GitPull", arn, *options
@@ -276,6 +276,7 @@ def list_condition_cases(user: User) -> Iterator[Case]:
         statement = {**EVERYTHING, "Condition": {operator: {key: value}}}
         yield from list_effects(key, statement, predicates.get(key, lambda _: True))
     global_keys = {name for name in condition_keys.NAMES if name.startswith("aws:")} | {"aws:RequestTag/tier"}
+    global_keys.add("iam:ResourceTag/tier")  # no resource here is a user or a role with this tag
     absent = dict.fromkeys(sorted(global_keys - {key for _, key, _ in values}), "true")
     yield from list_effects("keys without a value", {**EVERYTHING, "Condition": {"Null": absent}}, lambda _: True)
 

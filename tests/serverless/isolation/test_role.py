@@ -40,7 +40,10 @@ async def call_as_role(system: System, **configuration: Any) -> iam.ApiCall:
 
 @pytest.mark.slow
 async def test_a_role_needs_pass_role_and_must_trust_the_service_for_this_application(system: System) -> None:
-    to_lambda = {"StringEquals": {"iam:PassedToService": "lambda.amazonaws.com"}}
+    to_lambda = {
+        "StringEquals": {"iam:PassedToService": "lambda.amazonaws.com"},
+        "Null": {"iam:ResourceTag/kept": "true"},
+    }
     passing = {"Effect": "Allow", "Action": "iam:PassRole", "Resource": f"{principals.ACCOUNT}:role/app-*"}
     request = await call_as_role(system, **await create_role(system, passing | {"Condition": to_lambda}, name="ci"))
     for_shop = {"ArnLike": {"aws:SourceArn": f"arn:aws:lambda:eu-north-1:000000000000:function:{NAME}"}}
@@ -48,11 +51,13 @@ async def test_a_role_needs_pass_role_and_must_trust_the_service_for_this_applic
     arn = await principals.create_role(system, "app-shop", document(trusted | {"Condition": for_shop}))
     await principals.create_role(system, "app-people", principals.trust(f"{principals.ACCOUNT}:root"))
     await principals.create_role(system, "admin", TRUST)
+    await principals.create_role(system, "app-kept", TRUST, Tags=[{"Key": "kept", "Value": "yes"}])
 
     assert (await role.resolve_role(request, "app-shop", NAME)).arn == arn
     assert await role.resolve_role(request, arn, NAME) == await role.resolve_role(request, "app-shop", NAME)
     for name, application, code in (
         ("admin", NAME, "AccessDeniedException"),
+        ("app-kept", NAME, "AccessDeniedException"),
         (f"{principals.ACCOUNT}:role/app-x/admin", NAME, "InvalidParameterValueException"),
         ("app-shop", "another", "InvalidParameterValueException"),
         ("app-people", NAME, "InvalidParameterValueException"),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
 
@@ -15,6 +15,7 @@ from sixfold.dashboard import blocks
 from sixfold.dashboard.blocks import Block, Cell, Code, DescriptionList, Page, Table, Text, link
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.aws import account
+from sixfold_functions.iam.directory import FRESH_S, read_directory
 
 ENTRIES_MAX = 1000
 
@@ -33,7 +34,7 @@ async def _show(view: View) -> Page:
             rows: list[Sequence[Cell]] = [
                 (
                     link(name, "roles", **{kind.lower(): name})
-                    if await view.is_allowed(f"iam:Get{kind}", entity["Arn"])
+                    if await view.is_allowed(f"iam:Get{kind}", entity["Arn"], await _read_tags(view, kind, name))
                     else name,
                     Code(entity["Arn"]),
                     blocks.time(entity["CreateDate"]),
@@ -44,6 +45,13 @@ async def _show(view: View) -> Page:
             empty = f"None. See: sixfold {kind.lower()} --help"
             page_blocks.append(Table(f"{kind}s", (kind, "ARN", "Created"), rows, empty))
     return Page("Roles and users", page_blocks, refresh_s=None)
+
+
+async def _read_tags(view: View, kind: str, name: str) -> Mapping[str, str]:
+    """Returns the tags of a role or user, which IAM's lists omit."""
+    directory = await read_directory(view.process, age_s_max=FRESH_S)
+    entity = directory.roles.get(name) if kind == "Role" else directory.users.get(name)
+    return {} if entity is None else entity.event.tags
 
 
 def _format_arn_prefix(kind: str) -> str:

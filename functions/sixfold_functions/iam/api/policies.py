@@ -544,4 +544,15 @@ def _resolve_simulated_entity(request: OperationRequest) -> str:
         return source_arn
 
 
-SIMULATION_OPERATIONS = {"SimulatePrincipalPolicy": Operation(simulate, _resolve_simulated_entity)}
+def _build_simulated_tag_keys(request: OperationRequest) -> dict[str, tuple[str, ...]]:
+    try:
+        session = build_session(request.directory, request.parameters["PolicySourceArn"], 0, tags={})
+    except InvalidEntryError:
+        return {}
+    entity = authorization.find_entity(request.directory, session)
+    return {} if entity is None else condition_keys.from_identity_tags(entity.event.tags)
+
+
+SIMULATION_OPERATIONS = {
+    "SimulatePrincipalPolicy": Operation(simulate, _resolve_simulated_entity, context=_build_simulated_tag_keys)
+}

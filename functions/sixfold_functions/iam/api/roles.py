@@ -14,7 +14,7 @@ from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, format_role_arn
-from sixfold_functions.policy import document, trust_policy
+from sixfold_functions.policy import condition_keys, document, trust_policy
 from sixfold_functions.policy.document import MalformedPolicyError
 
 ROLES_MAX = 5000
@@ -31,7 +31,7 @@ def resource(request: OperationRequest) -> str:
 def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the IAM condition keys for the role that the request names: its tags and its permissions boundary."""
     role = request.directory.roles.get(request.get("RoleName", ""))
-    tag_keys = {} if role is None else {f"aws:ResourceTag/{name}": (text,) for name, text in role.event.tags.items()}
+    tag_keys = {} if role is None else condition_keys.from_identity_tags(role.event.tags)
     return {
         **tag_keys,
         **boundaries.build_current_boundary_keys(role),

@@ -31,7 +31,7 @@ def resource(request: OperationRequest) -> str:
 def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     """Returns the values of the policy condition keys that describe the user's tags and permissions boundary."""
     user = request.directory.users.get(request.get("UserName", request.session.name))
-    tag_keys = {} if user is None else condition_keys.from_resource_tags(user.event.tags)
+    tag_keys = {} if user is None else condition_keys.from_identity_tags(user.event.tags)
     return {
         **tag_keys,
         **boundaries.build_current_boundary_keys(user),
@@ -230,7 +230,7 @@ def get_key_owner_arn(request: OperationRequest) -> str:
 
 def _build_owner_tag_keys(request: OperationRequest) -> Mapping[str, tuple[str, ...]]:
     user = _find_owner(request)
-    return {} if user is None else condition_keys.from_resource_tags(user.event.tags)
+    return {} if user is None else condition_keys.from_identity_tags(user.event.tags)
 
 
 def _find_owner(request: OperationRequest) -> User | None:

@@ -169,6 +169,7 @@ def is_trusted(role: Role, identity: oidc.Identity, call: WebIdentityRequest, no
     context = {f"{prefix}:{claim}": values for claim, values in identity.claims.items()}
     context[f"{prefix}:aud"] = (identity.audience,)
     context |= call_condition_keys(now_s, call.source_ip, region="", by_tls=call.by_tls)
+    context |= condition_keys.from_identity_tags(role.event.tags)
     context["sts:RoleSessionName"] = (call.session_name,)
     context["sts:DurationSeconds"] = (str(call.duration_s),)
     request = document.Request(
@@ -386,7 +387,7 @@ def _build_context(role: Role, call: AssumeRoleRequest) -> dict[str, tuple[str, 
     context: dict[str, tuple[str, ...]] = {
         f"{condition_keys.REQUEST_TAG}{name}": (value,) for name, value in call.tags.items()
     }
-    context |= {f"{condition_keys.RESOURCE_TAG}{name}": (value,) for name, value in role.event.tags.items()}
+    context |= condition_keys.from_identity_tags(role.event.tags)
     context["sts:RoleSessionName"] = (call.session_name,)
     context["sts:DurationSeconds"] = (str(call.duration_s),)
     if call.tags:

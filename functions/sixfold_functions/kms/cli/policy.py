@@ -25,7 +25,7 @@ from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import topics
 from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.condition_keys import RESOURCE_TAG, fold, is_never_set, to_canonical_name
+from sixfold_functions.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
 from sixfold_functions.policy.document import (
     MalformedPolicyError,
     Principal,
@@ -82,7 +82,9 @@ def _is_unknown(key: str, *, known_keys: Collection[str], has_resource_tags: boo
     name = fold(key)
     if name in map(fold, known_keys) or is_never_set(name) or name.startswith(_DERIVED_KEYS):
         return False
-    return name.startswith(_CALL_KEYS) or (name.startswith(fold(RESOURCE_TAG)) and not has_resource_tags)
+    if name.startswith(tuple(map(fold, RESOURCE_TAG_FAMILIES))):
+        return not has_resource_tags
+    return name.startswith(_CALL_KEYS)
 
 
 def _check_call(action: str, resource: str) -> None:
