@@ -10,7 +10,7 @@ capability = Capability(
     needs=("iam",),
     extra="services",
     stores=(
-        Store("directory", "git", "all that was pushed, until its repository is deleted", grows=True),
+        Store("directory", "git", "what refs, pull requests and pipelines need, and the rest for 14 days", grows=True),
         Store("topic", "git.catalog", "all pull requests and comments, until their repository is deleted", grows=True),
     ),
     handlers="sixfold_functions.git.handlers",
@@ -25,6 +25,7 @@ capability = Capability(
         "pr": ("sixfold_functions.git.review.cli.pull_requests:app", "Open, review and merge pull requests.")
     },
     state_files=(
+        "sixfold_functions.git.pruner:UNREACHABLE",
         "sixfold_functions.git.push_events:PUBLISHED",
         "sixfold_functions.git.storage.repositories:REPOSITORY_ID",
         "sixfold_functions.git.transport.ssh_access:ANNOUNCEMENT",

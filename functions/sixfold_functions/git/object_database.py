@@ -29,7 +29,7 @@ from dulwich.refs import DiskRefsContainer, Ref, SymrefLoop, check_ref_format
 
 from sixfold import platform
 from sixfold_functions.git import client
-from sixfold_functions.git.storage import command, short_ids
+from sixfold_functions.git.storage import command, directory_lock, short_ids
 from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import read_refs
@@ -301,16 +301,18 @@ class ObjectDatabase:
         for loose in directory.glob("??/*"):
             if raw_object := self._read(loose.parent.name + loose.name, OUTPUT_BYTES_MAX):
                 self._added[raw_object[0]] = raw_object[1:]
-        try:
-            self.git("index-pack", "--stdin", "--strict", stdin=_pack(self._added.values()))
-        except client.GitCommandError as error:
-            if "fsck error" in str(error):
-                raise UnsafeObjectError(str(error).partition(": ")[2].partition("\n")[0]) from None
-            raise
-        check(directory)
         packs = self.path / "objects" / "pack"
-        for file in sorted((directory / "pack").iterdir(), key=lambda path: path.suffix == ".idx"):
-            file.rename(packs / file.name)  # the index last, because git finds a pack by it
+        # Git checks that all objects exist to which the new ones refer. None of them may be pruned after that.
+        with directory_lock.hold_shared(self.path):
+            try:
+                self.git("index-pack", "--stdin", "--strict", stdin=_pack(self._added.values()))
+            except client.GitCommandError as error:
+                if "fsck error" in str(error):
+                    raise UnsafeObjectError(str(error).partition(": ")[2].partition("\n")[0]) from None
+                raise
+            check(directory)
+            for file in sorted((directory / "pack").iterdir(), key=lambda path: path.suffix == ".idx"):
+                file.rename(packs / file.name)  # the index last, because git finds a pack by it
         platform.sync_path(packs)
         self._added.clear()
 

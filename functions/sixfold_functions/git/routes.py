@@ -21,6 +21,7 @@ from sixfold_functions.git import client
 from sixfold_functions.git.access import KINDS, GitPasswords
 from sixfold_functions.git.api.service import CODECOMMIT
 from sixfold_functions.git.maintenance import RepositoryMaintenance, open_maintenance
+from sixfold_functions.git.pruner import Pruner
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.git.review import routes as review
 from sixfold_functions.git.settings import GitSettings
@@ -57,6 +58,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
 
     async def start() -> None:
         tasks.append(asyncio.create_task(maintenance.run(), name="git.sweep"))
+        tasks.append(asyncio.create_task(Pruner(process, repositories).run(), name="git.prune"))
         tasks.append(asyncio.create_task(ssh.run(), name="git.ssh"))
 
     async def stop() -> None:

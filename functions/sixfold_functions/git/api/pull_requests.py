@@ -131,7 +131,7 @@ def require_writable(repository: Repository) -> None:
 
 
 async def save(request: CodeCommitRequest, pull: PullRequest, *changes: Change, **audit_details: str) -> None:
-    """Stores a pull request with its new events, and protects its source commit from `git gc`."""
+    """Stores a pull request with its new events, and protects its source commit from pruning."""
     pull.active_s = request.now_s
     await pull_requests.pin_commits(request.repositories, pull.repository, pull.source_commit)
     await request.commit(*changes, *pull.take_changes(), **audit_details)

@@ -113,7 +113,7 @@ def _compare(
     with object_database.open_database(repositories, pull.repository) as objects:
 
         def is_merged(commit: str) -> bool:
-            # `git gc` removes the commit of a merge that never moved the destination.
+            # Pruning removes the commit of a merge that never moved the destination.
             return objects.commit(commit) is not None and merge.find_base(objects, destination, commit) == commit
 
         base = merge.find_base(objects, destination, source)
@@ -165,7 +165,8 @@ async def pin_commits(repositories: client.GitRepositories, repository: str, *co
     if commands:
         packing.remove_stale_ref_locks(repositories.path(repository), refs, repositories.clock_guard)
         options = ("-c", "core.logAllRefUpdates=false")
-        await repositories.run(repository, *options, "update-ref", "--stdin", stdin=commands.encode())
+        async with repositories.lock_for_writing(repository):
+            await repositories.run(repository, *options, "update-ref", "--stdin", stdin=commands.encode())
 
 
 # What a merge needs.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 from sixfold import clock as clocks
@@ -27,6 +27,17 @@ async def try_lock(directory: Path, *, exclusive: bool, timeout_s: float) -> Asy
     finally:
         if descriptor is not None:
             os.close(descriptor)
+
+
+@contextlib.contextmanager
+def hold_shared(directory: Path) -> Iterator[None]:
+    """Holds a shared lock on `directory` for the `with` block. Blocks until it gets the lock, so call it in a thread."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def _acquire(directory: Path, *, exclusive: bool) -> int | None:

@@ -1,7 +1,7 @@
 """Repacks a repository, with a bitmap and a commit graph, and removes what killed git processes have left.
 
 A repack never deletes an object, not even an unreachable one. A push or a merge that runs meanwhile may be about to
-refer to it, and git has no lock for that. Pushes and fetches continue during a repack.
+refer to it; only `pruning.py` excludes them. Pushes and fetches continue during a repack.
 """
 
 from __future__ import annotations
@@ -30,11 +30,7 @@ It is longer, because deleting the file while git uses it could damage all packe
 """
 _LOOSE_SAMPLE_MAX = 4
 """Maximum number of loose objects in one of git's 256 directories before a repack; about a thousand in all."""
-_STEPS = (
-    ("repack", "--quiet", "-a", "-d", "-n", "--keep-unreachable", "--write-bitmap-index"),
-    ("commit-graph", "write", "--reachable", "--no-progress"),
-    ("pack-refs", "--all"),
-)
+_REPACK_OPTIONS = ("--quiet", "-a", "-d", "-n", "--keep-unreachable", "--write-bitmap-index")
 _LEFTOVERS = ("tmp_objdir-*", "incoming-*", "pack/*.keep", "pack/tmp_*", "pack/.tmp-*", "info/*.lock")
 log = structlog.get_logger()
 
@@ -43,19 +39,40 @@ async def repack_if_needed(repository: Path, settings: GitSettings, guard: Clock
     """Repacks after many pushes or a large one. Raises GitCommandError."""
     if not await asyncio.to_thread(_needs_repack, repository, settings):
         return
-    # The lock excludes repacks by other gateways, and checkouts that copy the object files.
-    async with directory_lock.try_lock(
-        repository / "objects", exclusive=True, timeout_s=settings.wait_timeout_s
-    ) as is_locked:
-        if not is_locked or not await asyncio.to_thread(_needs_repack, repository, settings):
-            return
-        await asyncio.to_thread(_remove_leftovers, repository, 2 * settings.call_timeout_s, guard)
-        environment = command.build_serving_environment(repository, settings)
-        for step in _STEPS:
-            # Relative paths stay in this repository if it is renamed meanwhile.
-            args = ("-C", str(repository), "--git-dir=.", *step)
-            await git_bytes(*args, extra=environment, timeout_s=settings.call_timeout_s, background=True)
+    async with try_lock_objects(repository, settings) as is_locked:
+        if is_locked and await asyncio.to_thread(_needs_repack, repository, settings):
+            await repack(repository, settings, guard)
+
+
+def try_lock_objects(repository: Path, settings: GitSettings) -> contextlib.AbstractAsyncContextManager[bool]:
+    """Excludes repacks by other gateways, and checkouts that copy the object files. Yields False on timeout."""
+    return directory_lock.try_lock(repository / "objects", exclusive=True, timeout_s=settings.wait_timeout_s)
+
+
+async def repack(repository: Path, settings: GitSettings, guard: ClockGuard) -> None:
+    """Moves all objects into one pack. The caller holds the lock of `try_lock_objects`. Raises GitCommandError."""
+    await asyncio.to_thread(_remove_leftovers, repository, 2 * settings.call_timeout_s, guard)
+    await run_git(repository, settings, "repack", *_REPACK_OPTIONS)
+    await write_commit_graph(repository, settings)
+    await run_git(repository, settings, "pack-refs", "--all")
     log.info("repository packed", action="git.packed", repository=repository.stem)
+
+
+async def write_commit_graph(repository: Path, settings: GitSettings) -> None:
+    """Writes the index that speeds up walks through the history. Raises GitCommandError."""
+    await run_git(repository, settings, "commit-graph", "write", "--reachable", "--no-progress")
+
+
+async def run_git(repository: Path, settings: GitSettings, *arguments: str, lines: Iterable[str] = ()) -> str:
+    """Runs a long git command with a low priority and the input `lines`. Returns its output. Raises GitCommandError."""
+    # Relative paths stay in this repository if it is renamed meanwhile.
+    location = ("-C", str(repository), "--git-dir=.")
+    environment = command.build_serving_environment(repository, settings)
+    stdin = "".join(f"{line}\n" for line in lines).encode()
+    output = await git_bytes(
+        *location, *arguments, extra=environment, timeout_s=settings.call_timeout_s, stdin=stdin, background=True
+    )
+    return output.decode(errors="surrogateescape")
 
 
 def _needs_repack(repository: Path, settings: GitSettings) -> bool:

@@ -193,7 +193,7 @@ class GitRepositories:
 
     @contextlib.asynccontextmanager
     async def lock_for_writing(self, name: str, *, exclusive: bool = False) -> AsyncIterator[Path]:
-        """Yields the directory of a repository, and keeps others from renaming or deleting it.
+        """Yields the directory of a repository, and keeps others from renaming, pruning or deleting it.
 
         Writers do not wait for each other, unless one is `exclusive`. Raises RepositoryBusyError.
         """
