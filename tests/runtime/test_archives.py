@@ -7,6 +7,7 @@ import io
 import os
 import posixpath
 import stat
+import subprocess
 import tarfile
 import tempfile
 import warnings
@@ -84,6 +85,13 @@ def unpack(path: Path, convert: Callable[[Path, Path], None] | None = None) -> s
     return None
 
 
+def is_listed(path: Path) -> bool:
+    with contextlib.suppress(archive.ArchiveError), archive.open_members(path) as members:
+        list(members)
+        return True
+    return False
+
+
 @examples(50)
 @given(st.lists(MEMBERS, max_size=4), st.sampled_from(["zip", "pax", "gnu", "pax.gz"]))
 def test_any_archive_gives_its_files_in_each_format_or_is_rejected(members: list[Member], form: str) -> None:
@@ -92,10 +100,11 @@ def test_any_archive_gives_its_files_in_each_format_or_is_rejected(members: list
         write_archive(path, members, form)
         files = unpack(path)
         assert unpack(path, archive.convert) == unpack(path, archive.convert_to_zip) == files
+        assert is_listed(path) == (files is not None), "the list of members shows whether an archive can be unpacked"
         if files is None:
             return
-        expected = {member._replace(path=posixpath.normpath(member.path)) for member in members}
-        assert files == {member for member in expected if member.kind != "directory"}
+        last_members = {posixpath.normpath(member.path): member for member in members if member.kind != "directory"}
+        assert files == {member._replace(path=name) for name, member in last_members.items()}
         archive.unpack(path, Path(scratch, "files"))
         if archive.pack_files(Path(scratch, "files"), path, bytes_max=10**6, files_max=99, is_selected=bool):
             assert unpack(path) == files
@@ -151,6 +160,81 @@ def test_modes_and_links_survive_each_format_and_no_mode_is_widened(
         assert os.readlink(target / "link") == link_target
         for name, mode in modes.items():
             assert stat.S_IMODE((target / name).stat().st_mode) == mode & 0o755
+
+
+def assert_is_read_as_by(program: str, path: Path) -> None:
+    """Compares the archive's files, also after each conversion, with those that `tar` or `unzip` extracts."""
+    target = path.with_name("extracted")
+    target.mkdir()
+    arguments = ["-xf", path] if program == "tar" else ["-qo", path]
+    environment = {**os.environ, "LC_ALL": "C.UTF-8"}
+    completed = subprocess.run([program, *arguments], cwd=target, env=environment, capture_output=True, check=False)
+    assert completed.returncode in (0, 1), completed.stderr  # 1 is unzip's warning about backslashes
+    expected = read_files(target)
+    assert expected
+    assert [unpack(path, convert) for convert in (None, archive.convert, archive.convert_to_zip)] == [expected] * 3
+
+
+TREE = """mkdir -p web/empty; echo one >web/é; echo two >run; chmod +x run; echo three >'a\\b'; ln -s run link
+ln run web/hard; ln web/é z; ln -P link web/hard-link
+"""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(f"tar --format={form} -czf ../a ." for form in ("gnu", "pax", "ustar", "v7")),
+        "tar -cf ../a run web run web/é",
+        "tar -cf ../a .; rm run link; echo new >run; echo file >link; tar -rf ../a ./run link",
+    ],
+)
+def test_a_tar_archive_gives_the_files_that_tar_extracts(tmp_path: Path, command: str) -> None:
+    (tmp_path / "source").mkdir()
+    subprocess.run(["sh", "-ec", TREE + command], cwd=tmp_path / "source", check=True)
+    assert_is_read_as_by("tar", tmp_path / "a")
+
+
+@pytest.mark.needs("unzip")
+@pytest.mark.parametrize(
+    ("system", "names"),
+    [
+        pytest.param(0, ["web\\", "web\\index.html", "web\\empty\\", "a\\b\\c", "d/e\\f"], id="Windows"),
+        pytest.param(3, ["a\\b", "web/index.html", "web/index.html"], id="Unix"),
+        pytest.param(3, ["caf??/menu"], id="UTF-8 without its flag"),
+    ],
+)
+def test_a_zip_archive_gives_the_files_that_unzip_extracts(tmp_path: Path, system: int, names: list[str]) -> None:
+    path = tmp_path / "a.zip"
+    with zipfile.ZipFile(path, "w") as zipped, warnings.catch_warnings(action="ignore"):  # of repeated names
+        for number, name in enumerate(names):
+            entry = zipfile.ZipInfo(name)
+            entry.create_system = system
+            zipped.writestr(entry, "" if name.endswith("\\") else str(number))
+    path.write_bytes(path.read_bytes().replace(b"caf??", "café".encode()))
+    assert_is_read_as_by("unzip", path)
+
+
+@pytest.mark.parametrize("name", ["..\\a", "\\a"])
+def test_backslashes_do_not_lead_out_of_an_archive(tmp_path: Path, name: str) -> None:
+    with zipfile.ZipFile(tmp_path / "a.zip", "w") as zipped:
+        entry = zipfile.ZipInfo(name)
+        entry.create_system = 0
+        zipped.writestr(entry, "")
+    with pytest.raises(archive.ArchiveError, match="expected relative paths"):
+        archive.unpack(tmp_path / "a.zip", tmp_path / "files")
+
+
+def test_each_hard_link_counts_towards_the_size_of_an_archive(tmp_path: Path) -> None:
+    subprocess.run(["sh", "-ec", "head -c 50000 /dev/zero >a; ln a b; tar -cf c a b"], cwd=tmp_path, check=True)
+    for limit, is_accepted in ((100_000, True), (99_999, False)):
+        with mock.patch.object(archive, "UNPACKED_BYTES_MAX", limit):
+            assert bool(unpack(tmp_path / "c")) == is_accepted
+
+
+def test_another_compression_is_named(tmp_path: Path) -> None:
+    tarfile.open(tmp_path / "a", "w:bz2").close()
+    with pytest.raises(archive.ArchiveError, match="compressed by bzip2; expected gzip"):
+        archive.unpack(tmp_path / "a", tmp_path / "files")
 
 
 def test_a_zip_archive_from_windows_gets_the_usual_mode(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ PACKAGES = {
     "setfacl": "acl",
     "softhsm2-util": "softhsm2",
     "ssh": "openssh-client",
+    "unzip": "unzip",
 }
 """The Debian package of each program."""
 

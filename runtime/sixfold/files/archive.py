@@ -4,6 +4,9 @@ The same files give the same bytes, so the same digest: names are sorted, and ow
 directory is omitted. Modes are kept, within `MODE_MASK`. Symbolic links are kept as they are, wherever they point, and
 nothing is read or written through them. Reading rejects paths that lead out of the archive, device files, and archives
 above the size limits.
+
+Otherwise an archive gives the files that `unzip -o` or `tar -x` gives: the last member with a name counts, and a zip
+archive from Windows may have backslashes between directories. A hard link is read as a copy.
 """
 
 from __future__ import annotations
@@ -17,13 +20,14 @@ import re
 import shutil
 import stat
 import tarfile
+import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import IO, BinaryIO, cast
+from typing import IO, BinaryIO, NamedTuple, cast
 
 from sixfold import errors
 
@@ -50,7 +54,14 @@ _ZIP_DIRECTORY_BYTES_MAX = 32 << 20
 """Maximum size of the list of files in a zip archive, which zipfile keeps in memory."""
 _ZIP_UNIX_SYSTEMS = (3, 19)
 """The values of `create_system` whose entries have a Unix mode: Unix and macOS (APPNOTE.TXT, 4.4.2)."""
+_ZIP_DOS_SYSTEM = 0
+"""The `create_system` that programs on Windows write."""
+_ZIP_UTF8_FLAG = 1 << 11
+_OTHER_COMPRESSIONS = {"bzip2": rb"BZh[1-9]1AY&SY", "xz": rb"\xfd7zXZ\x00", "zstd": rb"\x28\xb5\x2f\xfd"}
+"""How the files start that `tar` can read too. Their decoders need more memory or time than gzip's."""
 _LINK_BYTES_MAX = 4096
+_NAME_BYTES_MAX = 255
+"""Maximum length of one part of a path, in Linux's file systems."""
 _PATH_ERRORS = (errno.EEXIST, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ELOOP)
 _Opener = Callable[[], IO[bytes]]
 """Opens the content of a member."""
@@ -244,15 +255,13 @@ def convert(source: Path, target: Path) -> None:
 
 def convert_to_zip(source: Path, target: Path) -> None:
     """Converts the zip, tar or `.tar.gz` archive `source` into the zip archive `target`. Raises ArchiveError."""
-    names: set[str] = set()
+    with open_members(source) as members:
+        last_positions = {name: position for position, (_, name, _) in enumerate(members)}
     with zipfile.ZipFile(target, "w") as archive, open_members(source) as members:
-        for member, name, open_content in members:
+        for position, (member, name, open_content) in enumerate(members):
+            if position != last_positions[name]:
+                continue
             entry = zipfile.ZipInfo(f"{name}/" if member.isdir() else name)
-            if entry.filename in names:
-                if member.isdir():
-                    continue
-                raise ArchiveError(f"{name} is in the artifact twice")
-            names.add(entry.filename)
             kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
             entry.external_attr = (kind | (MODE_MASK if member.issym() else member.mode & MODE_MASK)) << 16
             if member.isreg():
@@ -306,19 +315,23 @@ def _create_directory(top: Path, name: str, directories: set[str]) -> None:
     _create_directory(top, name.rpartition("/")[0], directories)
     path = top / name
     if path.is_symlink():
-        raise ArchiveError(f"a path in the artifact goes through a link, {name}; put the file where the link points to")
+        raise _through_link_error(name)
     path.mkdir()
     path.chmod(MODE_MASK)
     directories.add(name)
+
+
+def _through_link_error(name: str) -> ArchiveError:
+    return ArchiveError(f"a path in the artifact goes through a link, {name}; put the file where the link points to")
 
 
 def _extract_member(member: tarfile.TarInfo, open_content: _Opener, destination: Path) -> None:
     mode = member.mode & MODE_MASK
     if member.isdir():
         destination.chmod(mode | stat.S_IRWXU)
-    elif os.path.lexists(destination):
-        raise ArchiveError(f"{member.name} is in the artifact twice")
-    elif member.issym():
+        return
+    destination.unlink(missing_ok=True)  # an earlier member with this name
+    if member.issym():
         destination.symlink_to(member.linkname)
     else:
         with open_content() as source:
@@ -336,7 +349,8 @@ def write_file(source: IO[bytes], path: Path, mode: int) -> None:
 def open_members(path: Path) -> AbstractContextManager[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
     """Opens a zip, tar or `.tar.gz` archive, as a context manager that gives an iterator. Raises ArchiveError.
 
-    Each item is (header of a member, its normalized path, a function that opens its content).
+    Each item is (header of a member, its normalized path, a function that opens its content). A member is a file, a
+    directory or a symbolic link. It replaces an earlier member with its path.
     """
     with path.open("rb") as file:
         return (_open_zip_members if file.read(4) in (b"PK\x03\x04", b"PK\x05\x06") else _open_tar_members)(path)
@@ -345,14 +359,68 @@ def open_members(path: Path) -> AbstractContextManager[Iterator[tuple[tarfile.Ta
 @contextmanager
 def _open_tar_members(path: Path) -> Iterator[Iterator[tuple[tarfile.TarInfo, str, _Opener]]]:
     """Opens a tar archive, compressed or not. Yields an iterator of (header, normalized path, content opener)."""
+    try:
+        with ExitStack() as stack:
+
+            @functools.cache
+            def open_copy() -> tarfile.TarFile:
+                # To go back in a compressed stream means to decompress it again, which is too slow for each hard link.
+                copy = stack.enter_context(tempfile.TemporaryFile())
+                stack.enter_context(_open_tar_stream(path)).copy_to(copy)
+                copy.seek(0)
+                return stack.enter_context(tarfile.open(fileobj=copy, mode="r:"))
+
+            stream = stack.enter_context(_open_tar_stream(path))
+            archive = stack.enter_context(tarfile.open(fileobj=cast("BinaryIO", stream), mode="r:"))
+            yield _check_members(_resolve_hard_links(stream.members(archive), open_copy))
+    except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
+        raise ArchiveError(f"the artifact is not a valid archive: {error}") from error
+
+
+@contextmanager
+def _open_tar_stream(path: Path) -> Iterator[_LimitedStream]:
     with path.open("rb") as file:
-        stream = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-        limited = _LimitedStream(stream)
-        try:
-            with stream, tarfile.open(fileobj=cast("BinaryIO", limited), mode="r:") as archive:
-                yield _check_members(limited.members(archive))
-        except (tarfile.TarError, gzip.BadGzipFile, zlib.error, EOFError) as error:
-            raise ArchiveError(f"the artifact is not a valid archive: {error}") from error
+        start = file.peek(16)
+        for compression, pattern in _OTHER_COMPRESSIONS.items():
+            if re.match(pattern, start):
+                raise ArchiveError(f"the artifact is compressed by {compression}; expected gzip, as from `tar -z`")
+        with gzip.GzipFile(fileobj=file) if start.startswith(b"\x1f\x8b") else file as stream:
+            yield _LimitedStream(stream)
+
+
+class _LinkTarget(NamedTuple):
+    """The fields of a tar header that a hard link takes from its target."""
+
+    type: bytes
+    mode: int
+    linkname: str
+    size: int
+    offset_data: int
+
+
+def _resolve_hard_links(
+    members: Iterator[tuple[tarfile.TarInfo, _Opener]], open_copy: Callable[[], tarfile.TarFile]
+) -> Iterator[tuple[tarfile.TarInfo, _Opener]]:
+    """Replaces each hard link by the earlier member that it names. `open_copy` opens the archive for random access."""
+
+    def open_again(member: tarfile.TarInfo) -> IO[bytes]:
+        return cast("IO[bytes]", open_copy().extractfile(member))
+
+    targets: dict[str, _LinkTarget] = {}
+    for member, open_content in members:
+        is_hard_link = member.islnk()
+        if is_hard_link:
+            target = targets.get("/".join(split_path(member.linkname)))
+            if target is None:
+                raise ArchiveError(
+                    f"{member.name!r} in the artifact is a hard link to {member.linkname[:200]!r}; expected the path of "
+                    "an earlier file. Pack it with `tar --hard-dereference`"
+                )
+            member.type, member.mode, member.linkname, member.size, member.offset_data = target
+        if not member.isdir():
+            name = "/".join(split_path(member.name))
+            targets[name] = _LinkTarget(member.type, member.mode, member.linkname, member.size, member.offset_data)
+        yield member, functools.partial(open_again, member) if is_hard_link else open_content
 
 
 @contextmanager
@@ -371,11 +439,12 @@ def _to_tar_info(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.Ta
     # zipfile limits the memory of a read only for these two methods.
     if entry.flag_bits & 1 or entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise ArchiveError(f"{entry.filename!r} in the artifact is encrypted, or not compressed by deflate")
-    member, mode = tarfile.TarInfo(entry.filename), entry.external_attr >> 16
+    name = _decode_zip_name(entry)
+    member, mode = tarfile.TarInfo(name), entry.external_attr >> 16
     if not mode or entry.create_system not in _ZIP_UNIX_SYSTEMS:
-        mode = 0o755 if entry.filename.endswith("/") else 0o644
+        mode = 0o755 if name.endswith("/") else 0o644
     member.size, member.mode = entry.file_size, stat.S_IMODE(mode)
-    if entry.filename.endswith("/"):
+    if name.endswith("/"):
         member.type = tarfile.DIRTYPE
     elif stat.S_ISLNK(mode):
         with archive.open(entry) as content:
@@ -383,11 +452,25 @@ def _to_tar_info(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.Ta
     return member
 
 
+def _decode_zip_name(entry: zipfile.ZipInfo) -> str:
+    """Returns the path of an entry, with slashes between directories. Source: Info-ZIP's UnZip 6.0, extract.c."""
+    name = entry.filename
+    # Without the flag, zipfile assumes the code page of DOS. But macOS and others write UTF-8 without the flag.
+    if not entry.flag_bits & _ZIP_UTF8_FLAG and name == entry.orig_filename:
+        is_from_unix = entry.create_system in _ZIP_UNIX_SYSTEMS
+        with suppress(UnicodeDecodeError):
+            name = name.encode("cp437").decode(errors="surrogateescape" if is_from_unix else "strict")
+    if entry.create_system == _ZIP_DOS_SYSTEM and "/" not in name:
+        return name.replace("\\", "/")
+    return name
+
+
 def _check_members(
     members: Iterator[tuple[tarfile.TarInfo, _Opener]],
 ) -> Iterator[tuple[tarfile.TarInfo, str, _Opener]]:
     total = metadata_bytes = count = 0
     directories: set[str] = set()
+    file_types: dict[str, bytes] = {}
     for member, open_content in members:
         parts = split_path(member.name)
         name = "/".join(parts)
@@ -403,17 +486,37 @@ def _check_members(
         total += member.size
         if total > UNPACKED_BYTES_MAX or count > MEMBERS_MAX:
             raise ArchiveError(f"the artifact has more than {UNPACKED_BYTES_MAX} bytes or {MEMBERS_MAX} files")
-        if member.issparse() or not (member.isreg() or member.isdir() or member.issym()):
-            raise ArchiveError(
-                f"{member.name!r} in the artifact has an unsupported type; expected a file, a directory or a symbolic link"
-            )
-        target = os.fsencode(member.linkname)
-        if member.issym() and (not 0 < len(target) < _LINK_BYTES_MAX or b"\0" in target):
-            raise ArchiveError(f"the link {member.name!r} in the artifact has an empty, invalid or too long target")
-        if not parts and not member.isdir():
-            raise ArchiveError(f"the artifact has a file with the path {member.name!r}; expected a name")
+        _check_member(member, parts)
+        if not member.isdir():
+            file_types[name] = member.type
+        for path in (name, *new_parents):
+            if path in directories and path in file_types:
+                raise _through_link_error(path) if file_types[path] == tarfile.SYMTYPE else _two_types_error(path)
         if parts:
             yield member, name, open_content
+
+
+def _two_types_error(name: str) -> ArchiveError:
+    return ArchiveError(f"{name} is both a file and a directory in the artifact; remove one of them")
+
+
+def _check_member(member: tarfile.TarInfo, parts: list[str]) -> None:
+    """Raises ArchiveError if a member cannot be unpacked. `parts` are those of its path."""
+    if member.issparse():
+        raise ArchiveError(f"{member.name!r} in the artifact is a sparse file; pack it without `--sparse`")
+    if not (member.isreg() or member.isdir() or member.issym()):
+        raise ArchiveError(
+            f"{member.name!r} in the artifact has an unsupported type; expected a file, a directory or a symbolic link"
+        )
+    target = os.fsencode(member.linkname)
+    if member.issym() and (not 0 < len(target) < _LINK_BYTES_MAX or b"\0" in target):
+        raise ArchiveError(f"the link {member.name!r} in the artifact has an empty, invalid or too long target")
+    if not parts and not member.isdir():
+        raise ArchiveError(f"the artifact has a file with the path {member.name!r}; expected a name")
+    if any(len(part.encode()) > _NAME_BYTES_MAX for part in parts):
+        raise ArchiveError(
+            f"the artifact contains the path {member.name[:100]!r}…; expected names of at most {_NAME_BYTES_MAX} bytes"
+        )
 
 
 def split_path(name: str) -> list[str]:
@@ -421,7 +524,7 @@ def split_path(name: str) -> list[str]:
     parts = [part for part in name.split("/") if part not in ("", ".")]
     if name.startswith("/") or ".." in parts or _CONTROL.search(name):
         raise ArchiveError(
-            f"the artifact contains the path {name!r}; expected relative paths without `..` or control characters"
+            f"the artifact contains the path {name!r}; expected relative paths in UTF-8, without `..` or control characters"
         )
     if len(parts) > DEPTH_MAX:
         raise ArchiveError(f"the artifact contains the path {name[:100]!r}…; expected at most {DEPTH_MAX} levels")
@@ -464,6 +567,11 @@ class _LimitedStream:
             raise ArchiveError("the artifact is not a valid archive: it is truncated or damaged; pack it again")
         while self.read(1 << 18):
             pass
+
+    def copy_to(self, file: IO[bytes]) -> None:
+        """Writes the rest of the stream to `file`."""
+        while data := self._check_limit(self._stream.read(1 << 18)):
+            file.write(data)
 
     def read(self, size: int = -1) -> bytes:
         if self._header_bytes is not None:

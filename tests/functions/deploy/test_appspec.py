@@ -268,10 +268,12 @@ REJECTED = [
     ([member("a\nb", b"x")], "control characters"),
     ([member("dev", type=tarfile.CHRTYPE)], "expected a file, a directory or a symbolic link"),
     ([member("fifo", type=tarfile.FIFOTYPE)], "expected a file, a directory or a symbolic link"),
-    ([member("hard", type=tarfile.LNKTYPE, linkname="appspec.yml")], "expected a file, a directory or a symbolic link"),
+    ([member("hard", type=tarfile.LNKTYPE, linkname="absent")], "expected the path of an earlier file"),
+    ([member("hard", type=tarfile.LNKTYPE, linkname="../evil")], "path '../evil'"),
     ([link("d", "/tmp"), member("d/evil", b"x")], "goes through a link"),
     ([link("d", "."), member("d", type=tarfile.DIRTYPE)], "goes through a link, d"),
-    ([member("a", b"x"), member("a", b"y")], "in the artifact twice"),
+    ([member("a", b"x"), member("a/b", b"y")], "both a file and a directory"),
+    ([member("a" * 256)], "at most 255 bytes"),
 ]
 
 
@@ -281,7 +283,9 @@ def test_what_leads_out_of_the_archive_is_rejected(
 ) -> None:
     path = pack(tmp_path / "a.tar.gz", *members)
     with pytest.raises(ArchiveError, match=message):
-        unpack(path, tmp_path / "deep" / "out", bundle.inspect(path, "appspec.yml").prefix)
+        bundle.inspect(path, "appspec.yml")  # before any instance is touched
+    with pytest.raises(ArchiveError, match=message):
+        unpack(path, tmp_path / "deep" / "out")
     assert not (tmp_path / "deep" / "out").exists()
     assert not list(tmp_path.rglob("evil"))
 

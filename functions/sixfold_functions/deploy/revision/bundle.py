@@ -72,6 +72,8 @@ def inspect(path: Path, spec_name: str, *, has_balancer: bool = False) -> Conten
             tops.add(top)
             if member.isreg() and (name in spec_names or (relative_name in spec_names and len(tops) == 1)):
                 specs[name] = _read(member, open_content)
+            else:
+                specs.pop(name, None)  # a link has replaced the file
     for prefix in ("", f"{next(iter(tops))}/" if len(tops) == 1 else ""):
         for spec in spec_names:
             if prefix + spec in specs:
