@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import tempfile
@@ -10,10 +11,14 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 from tests.conftest import missing
 from tests.functions.deploy.local_system import write_files
 from tests.support import users
+from tests.support.examples import examples
 
+from sixfold.errors import SixfoldError
 from sixfold.files.archive import convert, convert_to_zip, unpack
 from sixfold_functions.deploy.agent import installer
 from sixfold_functions.deploy.agent.state_directory import OutsideRootError, StateDirectory, to_safe_name
@@ -191,6 +196,8 @@ def test_a_file_that_exists_already_is_rejected_overwritten_or_retained(
 CLASHES = [
     (ALL + "  - source: a\n    destination: /srv/web\n", "`files` maps two sources to /srv/web/a"),
     (ALL + "  - source: b/a\n    destination: /srv/web/a\n", "/srv/web/a would be a file and a directory"),
+    ("  - {source: b/a, destination: /srv/a}\n  - {source: a, destination: /srv}\n", "/srv/a would be a file and a"),
+    (ALL + "permissions:\n  - {object: /srv/web/a, pattern: x}\n", "/srv/web/a is a file; its permissions cannot"),
     (
         ALL + "permissions:\n  - object: /srv/web/a\n    mode: 600\n  - object: /srv/web/a\n    mode: 644\n",
         r"appspec.yml:9: permissions of /srv/web/a are set twice \(first on l",
@@ -199,12 +206,95 @@ CLASHES = [
 
 
 @pytest.mark.parametrize(("files", "message"), CLASHES)
-def test_an_impossible_appspec_changes_nothing(
+def test_an_impossible_appspec_is_rejected_by_the_system_and_changes_no_instance(
     directory: StateDirectory, tmp_path: Path, files: str, message: str
 ) -> None:
-    with pytest.raises(installer.InstallError, match=message):
-        installer.install(directory, GROUP, spec(files), revision(tmp_path / "r", "a", "b/a"))
-    assert tree(directory) == set()
+    installer.install(directory, GROUP, spec(ALL), revision(tmp_path / "r1", "old"))
+    archive = revision(tmp_path / "r2", "a", "b/a")
+    with pytest.raises(SixfoldError, match=message):
+        installer.install(directory, GROUP, spec(files), archive)
+    assert tree(directory) == {"srv", "srv/web", "srv/web/old"}
+    write_files(archive, {"appspec.yml": f"version: 0.0\nos: linux\nfiles:\n{files}"})
+    bundle.pack(archive, tmp_path / "a.tgz")
+    with pytest.raises(SixfoldError, match=message):
+        bundle.inspect(tmp_path / "a.tgz", "appspec.yml")
+
+
+PATHS = st.lists(st.sampled_from("ab"), min_size=1, max_size=3).map("/".join)
+TREES = st.dictionaries(PATHS, st.sampled_from(["file", "directory", "a", "b", "."]), max_size=3)
+"""By path: its type, or the target of a link."""
+
+
+def create_tree(top: Path, entries: dict[str, str]) -> Path:
+    """Creates those of the entries for which there is room."""
+    top.mkdir(parents=True, exist_ok=True)
+    for name, entry in entries.items():
+        with contextlib.suppress(OSError):
+            (top / name).parent.mkdir(parents=True, exist_ok=True)
+            if entry == "file":
+                (top / name).touch()
+            elif entry == "directory":
+                (top / name).mkdir()
+            else:
+                (top / name).symlink_to(entry)
+    return top
+
+
+@pytest.mark.slow
+@examples(20)
+@example({"a": "file"}, {"b": "file"}, {"a": "file", "b": "file"}, "DISALLOW")
+@example({"a/a": "file"}, {"a/b": "file"}, {"a": "file"}, "OVERWRITE")
+@example({"a": "b"}, {"b/a": "file"}, {"a/a": "file"}, "DISALLOW")
+@example({"a/a": "file"}, {"b": "a"}, {"b/a": "file"}, "DISALLOW")
+@given(TREES, TREES, TREES, st.sampled_from(["DISALLOW", "OVERWRITE", "RETAIN"]))
+def test_an_install_does_what_it_does_after_the_removal_or_changes_nothing(
+    old: dict[str, str], by_hand: dict[str, str], new: dict[str, str], behavior: str
+) -> None:
+    outcomes = []
+    for is_removed_first in (True, False):
+        with tempfile.TemporaryDirectory() as scratch:
+            (directory := StateDirectory(Path(scratch, "instance"))).create()
+            installer.install(directory, GROUP, spec(ALL), create_tree(Path(scratch, "old"), old))
+            create_tree(directory.root / "srv/web", by_hand)
+            if is_removed_first:
+                installer.undo(directory, GROUP)
+            before, new_spec = tree(directory), spec(ALL, f"file_exists_behavior: {behavior}\n")
+            try:
+                installer.install(directory, GROUP, new_spec, create_tree(Path(scratch, "new"), new))
+                outcomes.append(sorted(tree(directory)))
+            except installer.InstallError as error:
+                outcomes.append([str(error)])
+                assert tree(directory) == before
+    assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("  - {source: absent, destination: /srv}\n", "a script has removed the source 'absent'"),
+        ("  - {source: pipe, destination: /srv}\n", "pipe in the revision has an unsupported type"),
+        ("  - {source: a, destination: /srv}\npermissions: [{object: /srv/a, owner: root}]", "only root may give"),
+        ("  - {source: a, destination: /closed}\n", "may not write to .*/closed; run the agent as root"),
+    ],
+)
+def test_what_the_agent_cannot_copy_leaves_the_last_revision_installed(text: str, message: str) -> None:
+    if os.geteuid() != 0:
+        missing("only root can create a directory of another user")
+
+    def install_twice() -> str:
+        directory.create()
+        installer.install(directory, GROUP, spec(ALL), revision(Path(scratch, "r1"), "old"))
+        os.mkfifo(revision(Path(scratch, "r2"), "a") / "pipe")
+        with pytest.raises(installer.InstallError, match=message):
+            installer.install(directory, GROUP, spec(text), Path(scratch, "r2"))
+        return max(tree(directory))
+
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = StateDirectory(Path(scratch, "instance"), Path(scratch, "root"))
+        directory.root.mkdir()
+        users.chown_tree(Path(scratch), "nobody")
+        (directory.root / "closed").mkdir()
+        assert users.run_as("nobody", install_twice) == "srv/web/old"
 
 
 @pytest.mark.parametrize(

@@ -1,8 +1,8 @@
 """Installs a revision on an instance (the step Install): creates directories, copies files and sets permissions.
 
-The files of the last revision are removed first. Then the whole plan is made and written to disk, before the first path
-is created. The plan has real paths, without symbolic links. A link that appears in one of them later, by a script or by
-another user, is never followed.
+The files of the last revision are removed only if a plan for the new one is possible without them. The whole plan is
+written to disk before the first path is created. It has real paths, without symbolic links. A link that appears in one
+of them later, by a script or by another user, is never followed.
 
 Source for order, conflicts and manifest: aws-codedeploy-agent, installer.rb and install_instruction.rb.
 """
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import grp
 import os
 import posixpath
@@ -20,7 +19,7 @@ import re
 import shutil
 import stat
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from pathlib import Path
 
 import msgspec
@@ -35,8 +34,8 @@ from sixfold_functions.deploy.agent.state_directory import (
     open_pinned,
     open_resolved,
 )
+from sixfold_functions.deploy.revision import layout
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileExists, Permission
-from sixfold_functions.policy import wildcards
 
 
 class InstallError(SixfoldError):
@@ -88,23 +87,26 @@ class Plan(msgspec.Struct, frozen=True):
     instructions: list[Instruction]
 
 
-def build_plan(spec: AppSpec, archive: Path, root: Path) -> Plan:
+def build_plan(spec: AppSpec, archive: Path, root: Path, removed: Set[Path] = frozenset()) -> Plan:
     """Plans how to put the unpacked `archive` on the instance whose `/` is `root`.
 
-    Raises InstallError or OutsideRootError if that is impossible.
+    The real paths in `removed` count as absent. Raises InstallError, DocumentError or OutsideRootError if the
+    installation is impossible.
     """
-    builder = _PlanBuilder(spec, root.resolve())
+    builder = _PlanBuilder(spec, root.resolve(), removed)
     for mapping in spec.files:
+        if not os.path.lexists(archive / mapping.source):
+            raise InstallError(f"{spec.file}:{mapping.line}: a script has removed the source {mapping.source!r}")
         for source, path in _walk_sources(archive / mapping.source, mapping.destination, archive):
             builder.copy(source, path)
-    for permission in spec.permissions:
-        builder.add_permission(permission)
+    builder.add_permissions()
     return Plan([*builder.instructions, *builder.permissions])
 
 
 def _walk_sources(source: Path, destination: str, archive: Path) -> Iterator[tuple[Path, str]]:
     """Yields (source, destination) for everything below `source`; directories come before their content."""
     if not _is_directory(source):
+        _check_source(source.lstat().st_mode, source.name)
         yield source, posixpath.join(destination, source.name)
         return
     yield source, destination
@@ -115,14 +117,23 @@ def _walk_sources(source: Path, destination: str, archive: Path) -> Iterator[tup
         yield from _walk_sources(child, child_destination, archive)
 
 
+def _check_source(mode: int, name: str) -> None:
+    if not (stat.S_ISREG(mode) or stat.S_ISLNK(mode)):
+        raise InstallError(
+            f"{name} in the revision has an unsupported type, and was created by a script; expected a file, a directory or a link"
+        )
+
+
 def _is_directory(path: Path) -> bool:
     return path.is_dir() and not path.is_symlink()
 
 
 class _PlanBuilder:
-    def __init__(self, spec: AppSpec, root: Path) -> None:
+    def __init__(self, spec: AppSpec, root: Path, removed: Set[Path]) -> None:
         self._spec = spec
         self._root = root
+        self._removed = removed
+        self._new_directories: set[Path] = set()
         self.instructions: list[Instruction] = []
         self.permissions: list[Instruction] = []
         self._directories = {"/": root}
@@ -131,7 +142,6 @@ class _PlanBuilder:
         """What the plan creates, by its path in the AppSpec."""
         self._sources: dict[Path, Path | None] = {}
         """The source of each real path in the plan; None for a directory."""
-        self._permitted: dict[str, int] = {}
 
     def copy(self, source: Path, path: str) -> None:
         if _is_directory(source):
@@ -143,9 +153,9 @@ class _PlanBuilder:
         if real_path in self._sources:
             raise InstallError(f"{path} would be a file and a directory")
         self._sources[real_path] = source
-        if _is_directory(real_path):
-            raise InstallError(f"{path} is a directory on the instance, but a file in the revision")
-        if os.path.lexists(real_path):
+        if self._exists(real_path):
+            if _is_directory(real_path):
+                raise InstallError(f"{path} is a directory on the instance, but a file in the revision; remove it")
             if self._spec.file_exists in (None, FileExists.DISALLOW):
                 raise InstallError(
                     f"{path} exists on the instance and was not installed by the last deployment; remove it, or set "
@@ -162,13 +172,31 @@ class _PlanBuilder:
         real_path = self._add_directory(posixpath.dirname(path)) / posixpath.basename(path)
         if self._sources.get(real_path):
             raise InstallError(f"{path} would be a file and a directory")
-        if os.path.lexists(real_path) and not real_path.is_dir():
-            raise InstallError(f"{path} is a file on the instance, but a directory in the revision")
-        if not real_path.is_dir() and real_path not in self._sources:
+        exists = self._exists(real_path)
+        if exists and not (real_path.is_dir() and self._is_kept(real_path)):
+            raise InstallError(f"{path} is a file on the instance, but a directory in the revision; remove it")
+        if not exists and real_path not in self._sources:
             self._create(path, Mkdir(str(real_path), mode))
+            self._new_directories.add(real_path)
         self._sources[real_path] = None
-        self._directories[path] = self._follow(real_path, path) if real_path.is_symlink() else real_path
+        self._directories[path] = self._follow(real_path, path) if exists and real_path.is_symlink() else real_path
         return self._directories[path]
+
+    def _exists(self, real_path: Path) -> bool:
+        """Whether the instance has this path, apart from the removed ones. A new directory may replace a link."""
+        is_absent = real_path in self._removed or real_path.parent in self._new_directories
+        return not is_absent and os.path.lexists(real_path)
+
+    def _is_kept(self, path: Path) -> bool:
+        """Whether neither `path` is removed, nor anything through which it leads as a symbolic link."""
+        if path in self._removed:
+            return False
+        target = path.parent
+        for part in path.readlink().parts if path.is_symlink() else ():
+            if not self._is_kept(target / part):
+                return False
+            target = (target / part).resolve()
+        return True
 
     def _follow(self, link: Path, path: str) -> Path:
         """Returns the directory that a link on the instance points to.
@@ -186,44 +214,28 @@ class _PlanBuilder:
         return target
 
     def _create(self, path: str, instruction: Mkdir | Copy) -> None:
+        parent = Path(instruction.path).parent
+        is_writable = parent in self._new_directories or os.access(parent, os.W_OK | os.X_OK)
+        if not is_writable and parent.stat().st_uid != os.geteuid():  # `undo` may open the agent's own directory
+            hint = "; run the agent as root" if os.geteuid() else ""
+            raise InstallError(f"cannot install {path}: the agent may not write to {parent}{hint}")
         self._created[path] = instruction
         self.instructions.append(instruction)
 
-    def add_permission(self, permission: Permission) -> None:
-        """Adds a permission from the AppSpec file to the installation plan, as CodeDeploy does.
+    def add_permissions(self) -> None:
+        """Plans the AppSpec's permissions for the paths that the plan creates."""
+        types: dict[str, layout.PathType] = {
+            path: "directory" if isinstance(created, Mkdir) else "file" for path, created in self._created.items()
+        }
+        for path, permission in layout.assign_permissions(self._spec, types).items():
+            self._set(permission, self._created[path])
 
-        A permission for a file applies to that file. One for a directory applies to what the plan creates in the
-        directory. What is on the instance already stays as it is.
-        """
-        if isinstance(self._created.get(permission.object), Copy):
-            if "file" not in permission.types:
-                return
-            if permission.pattern != "**" or permission.excepts:
-                raise InstallError(
-                    f"{self._spec.file}:{permission.line}: {permission.object} is a file; its permissions cannot have "
-                    "`pattern` or `except`"
-                )
-            self._set(permission, permission.object)
-            return
-        base = permission.object.rstrip("/") + "/"
-        for path, instruction in self._created.items():
-            kind = "directory" if isinstance(instruction, Mkdir) else "file"
-            relative_path = path.removeprefix(base)
-            if kind not in permission.types or relative_path == path or not _matches(relative_path, permission.pattern):
-                continue
-            if not any(_matches(relative_path, pattern) for pattern in permission.excepts):
-                self._set(permission, path)
-
-    def _set(self, permission: Permission, path: str) -> None:
-        if path in self._permitted:
-            raise InstallError(
-                f"{self._spec.file}:{permission.line}: permissions of {path} are set twice "
-                f"(first on line {self._permitted[path]})"
-            )
-        self._permitted[path] = permission.line
-        created = self._created[path]
+    def _set(self, permission: Permission, created: Mkdir | Copy) -> None:
         if permission.owner or permission.group:  # first, because it clears the setuid bit
-            self.permissions.append(Chown(created.path, permission.owner, permission.group))
+            chown = Chown(created.path, permission.owner, permission.group)
+            if os.geteuid() != 0:
+                _resolve_owner(chown)
+            self.permissions.append(chown)
         if isinstance(created, Copy) and os.path.islink(created.source):
             return
         if permission.mode is not None:
@@ -232,23 +244,7 @@ class _PlanBuilder:
             self.permissions.append(Setfacl(created.path, permission.acls))
 
 
-def _matches(relative_path: str, pattern: str) -> bool:
-    """Matches a relative path. `**` matches everything; `*` matches part of a name, but no slash."""
-    if pattern == "**":
-        return True
-    # Path and pattern must have the same number of slashes. Then `*` cannot match a slash.
-    return relative_path.count("/") == pattern.count("/") and wildcards.matches(
-        relative_path, _compile_pattern(pattern)
-    )
-
-
-@functools.lru_cache(maxsize=wildcards.PARSED_MAX)
-def _compile_pattern(pattern: str) -> wildcards.ResolvedPattern:
-    """Compiles `pattern`. Only `*` is a wildcard; a question mark matches itself."""
-    return wildcards.resolve_pattern((char, char != "*") for char in pattern)
-
-
-# Install removes the files of the last revision, then executes the plan for the new one.
+# Install plans the new revision, removes the files of the last one, and then executes the plan.
 # After a crash: the manifest is written before the first path is created, so the next deployment knows what to remove.
 # A file that the plan overwrites is added only afterwards: until then it is not the deployment's.
 # Removal is idempotent, and the old manifest is deleted only after everything in it is removed.
@@ -262,12 +258,15 @@ _ACL_NAME = re.compile(r"(?:d:|default:)?(u|user|g|group):(?!\d+:)([^:]+):")
 def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Path) -> Plan:
     """Installs the files of the revision in `archive` on this instance. Returns the installation plan that it ran.
 
-    Raises InstallError, OutsideRootError or OSError.
+    Raises InstallError, DocumentError, OutsideRootError or OSError.
     """
     for permission in spec.permissions:
         _check_permission(permission, f"{spec.file}:{permission.line}")
+    removed = _predict_removals(_read_manifest(directory, group_id))
+    plan = build_plan(spec, archive, directory.root, removed)
     undo(directory, group_id)
-    plan = build_plan(spec, archive, directory.root)
+    if removed:  # a process may have written to a directory meanwhile, so that it was not removed
+        plan = build_plan(spec, archive, directory.root)
     private_files.replace(directory.plan(group_id), msgspec.json.encode(plan))
     creations = [instruction for instruction in plan.instructions if isinstance(instruction, Mkdir | Copy)]
     new_paths = [creation.path for creation in creations if not os.path.lexists(creation.path)]
@@ -308,17 +307,35 @@ def _write_manifest(directory: StateDirectory, group_id: str, real_paths: list[s
     CLEANUP_MANIFEST.write(directory.cleanup_manifest(group_id), [path.removeprefix(root) for path in real_paths])
 
 
+def _read_manifest(directory: StateDirectory, group_id: str) -> list[Path]:
+    """Returns the real paths that the group's last Install created, oldest first."""
+    root = directory.root.resolve()
+    paths = CLEANUP_MANIFEST.read(directory.cleanup_manifest(group_id)) or []
+    return [root / path.lstrip("/") for path in paths if path]
+
+
+def _predict_removals(real_paths: list[Path]) -> set[Path]:
+    """Returns the paths that `undo` would remove for this manifest. Changes nothing."""
+    removed: set[Path] = set()
+    parents = {real_path.parent for real_path in real_paths}
+    real_parents = {parent for parent in parents if os.path.realpath(parent) == str(parent)}
+    for real_path in reversed(real_paths):
+        if real_path.parent not in real_parents:
+            continue
+        removed.add(real_path.with_name(_TEMPORARY_NAME))
+        with contextlib.suppress(PermissionError):  # a closed directory counts as empty
+            if _is_directory(real_path) and (real_path.is_mount() or not removed.issuperset(real_path.iterdir())):
+                continue
+        removed.add(real_path)
+    return removed
+
+
 def undo(directory: StateDirectory, group_id: str) -> None:
     """Removes the files and directories that the group's last Install created, newest first.
 
     Keeps directories that are not empty. Does nothing if there is no cleanup manifest, the file that lists these paths.
     """
-    manifest = directory.cleanup_manifest(group_id)
-    paths = CLEANUP_MANIFEST.read(manifest)
-    if paths is None:
-        return
-    root = directory.root.resolve()
-    real_paths = [root / path.lstrip("/") for path in paths if path]
+    real_paths = _read_manifest(directory, group_id)
     # If a directory is missing, or a script has replaced it by a link, what is below it was not installed.
     ignore_missing = contextlib.suppress(FileNotFoundError, NotADirectoryError, OutsideRootError)
     for real_path in real_paths:  # the AppSpec's permissions may have closed a directory to the agent
@@ -328,7 +345,7 @@ def undo(directory: StateDirectory, group_id: str) -> None:
     for real_path in reversed(real_paths):
         with ignore_missing, open_resolved(real_path.parent) as parent:
             _remove(parent / real_path.name)
-    manifest.unlink()
+    directory.cleanup_manifest(group_id).unlink(missing_ok=True)
 
 
 def _remove(real_path: Path) -> None:
@@ -382,27 +399,29 @@ def _copy(source: Path, archive: Path, real_path: Path) -> None:
 def _copy_file(file: Path, temporary: Path, name: str) -> None:
     """Copies the content and mode of `file` to the path `temporary`, which must not exist, so that no link is followed."""
     status = file.stat()
-    if not stat.S_ISREG(status.st_mode):
-        raise InstallError(
-            f"{name} in the revision has an unsupported type, and was created by a script; expected a file, a directory or a link"
-        )
+    _check_source(status.st_mode, name)
     with file.open("rb") as source_file:
         write_file(source_file, temporary, stat.S_IMODE(status.st_mode))
 
 
 def _chown(real_path: Path, instruction: Chown) -> None:
+    os.chown(real_path, *_resolve_owner(instruction), follow_symlinks=False)
+
+
+def _resolve_owner(instruction: Chown) -> tuple[int, int]:
+    """Returns the uid and the gid, or -1 for one that stays. Raises InstallError if the agent may not set them."""
     try:
-        owner = pwd.getpwnam(instruction.owner).pw_uid if instruction.owner else -1
-        group = grp.getgrnam(instruction.group).gr_gid if instruction.group else -1
+        uid = pwd.getpwnam(instruction.owner).pw_uid if instruction.owner else -1
+        gid = grp.getgrnam(instruction.group).gr_gid if instruction.group else -1
     except KeyError:
         raise InstallError(f"permissions of {instruction.path}: its owner or group was deleted meanwhile") from None
-    try:
-        os.chown(real_path, owner, group, follow_symlinks=False)
-    except PermissionError:
+    is_own = uid in (-1, os.geteuid()) and gid in (-1, os.getegid(), *os.getgroups())
+    if os.geteuid() != 0 and not is_own:
         raise InstallError(
             f"permissions of {instruction.path}: only root may give files to {instruction.owner}:{instruction.group}; "
             "run the agent as root, or remove owner and group from the AppSpec"
-        ) from None
+        )
+    return uid, gid
 
 
 def _set_acl(instruction: Setfacl) -> None:

@@ -15,7 +15,7 @@ from typing import IO
 from sixfold.errors import UsageError
 from sixfold.files import archive, yaml_document
 from sixfold.files.archive import ArchiveError
-from sixfold_functions.deploy.revision import appspec
+from sixfold_functions.deploy.revision import appspec, layout
 
 DOWNLOAD_BYTES_MAX = 1 << 30
 """Maximum size of the compressed artifact. CodePipeline accepts Git sources of up to 1 GB."""
@@ -58,16 +58,17 @@ def inspect(path: Path, spec_name: str, *, has_balancer: bool = False) -> Conten
     """Lists the archive at `path` and parses its AppSpec: `spec_name`, or else appspec.yaml or appspec.yml.
 
     Raises ArchiveError for a bad archive, and yaml_document.DocumentError (with file and line) if the AppSpec is
-    invalid or the archive lacks a file that the deployment needs. With `has_balancer`, it runs more scripts.
+    invalid, no instance can install its files, or the archive lacks a file that the deployment needs. With
+    `has_balancer`, it runs more scripts.
     """
-    names: set[str] = set()
+    types: dict[str, layout.PathType] = {}
     specs: dict[str, bytes] = {}
     spec_names = ("/".join(archive.split_path(spec_name)), *appspec.FILE_NAMES)
     tops: set[str] = set()
     with archive.open_members(path) as members:
         for member, name, open_content in members:
-            names.add(name)
-            names.update(str(parent) for parent in PurePosixPath(name).parents if str(parent) != ".")
+            types[name] = "directory" if member.isdir() else "file"
+            types.update((str(parent), "directory") for parent in PurePosixPath(name).parents if str(parent) != ".")
             top, _, relative_name = name.partition("/")
             tops.add(top)
             if member.isreg() and (name in spec_names or (relative_name in spec_names and len(tops) == 1)):
@@ -77,12 +78,14 @@ def inspect(path: Path, spec_name: str, *, has_balancer: bool = False) -> Conten
     for prefix in ("", f"{next(iter(tops))}/" if len(tops) == 1 else ""):
         for spec in spec_names:
             if prefix + spec in specs:
-                paths = frozenset(name.removeprefix(prefix) for name in names if name.startswith(prefix))
+                types = {name.removeprefix(prefix): types[name] for name in types if name.startswith(prefix)}
+                paths = frozenset(types)
                 parsed = appspec.parse(specs[prefix + spec], spec)
                 warnings = parsed.check_paths(paths, has_balancer=has_balancer)
+                layout.check(parsed, types)
                 return Contents(paths, prefix, parsed, (*parsed.warnings, *warnings))
     raise ArchiveError(
-        f"{spec_name} is not in the artifact, which contains {_format_sample(names)}; add an AppSpec at its top level"
+        f"{spec_name} is not in the artifact, which contains {_format_sample(set(types))}; add an AppSpec at its top level"
     )
 
 

@@ -1,0 +1,122 @@
+"""Decides which permission of an AppSpec applies to which path, and finds the conflicts that every instance would have.
+
+The functions are pure. Source: aws-codedeploy-agent, installer.rb and install_instruction.rb.
+"""
+
+from __future__ import annotations
+
+import functools
+import posixpath
+from collections.abc import Iterator, Mapping
+from typing import Literal
+
+from sixfold.files.yaml_document import DocumentError
+from sixfold_functions.deploy.revision.appspec import AppSpec, FileMapping, Permission
+from sixfold_functions.policy import wildcards
+
+PathType = Literal["file", "directory"]
+"""A symbolic link counts as a file."""
+COMPARISONS_MAX = 2_000_000
+"""Limit for the paths of a revision times the entries of its AppSpec. Above it, only the instances check them."""
+
+
+def check(spec: AppSpec, types: Mapping[str, PathType]) -> None:
+    """Raises DocumentError if no instance can install the revision whose paths have these `types`."""
+    if len(types) * len(spec.files) > COMPARISONS_MAX:
+        return
+    sources: dict[str, str] = {}
+    directories = {"/"}
+    for mapping in spec.files:
+        for source, path in _iter_destinations(mapping, types):
+            is_file = types.get(source) == "file"
+            if is_file and path in sources:
+                problem = f"`files` maps two sources to {path}, {sources[path]} and {source}; remove one of them"
+                raise DocumentError(spec.file, mapping.line, problem)
+            if is_file:
+                sources[path] = source
+            if conflict := _add_directories(path, sources, directories, is_file=is_file):
+                problem = f"{conflict} would be a file and a directory; a `destination` names a directory"
+                raise DocumentError(spec.file, mapping.line, problem)
+    pattern_count = sum(1 + len(permission.excepts) for permission in spec.permissions)
+    if len(sources) * pattern_count <= COMPARISONS_MAX:
+        # Directories are left out, because permissions do not apply to those that an instance already has.
+        assign_permissions(spec, dict.fromkeys(sources, "file"))
+
+
+def _iter_destinations(mapping: FileMapping, types: Mapping[str, PathType]) -> Iterator[tuple[str, str]]:
+    """Yields (path in the revision, path on the instance) for everything that `mapping` installs."""
+    if types.get(mapping.source) == "file":
+        yield mapping.source, posixpath.join(mapping.destination, posixpath.basename(mapping.source))
+        return
+    yield mapping.source, mapping.destination
+    prefix = mapping.source and f"{mapping.source}/"
+    for source in types:
+        if source.startswith(prefix):
+            yield source, posixpath.join(mapping.destination, source.removeprefix(prefix))
+
+
+def _add_directories(path: str, files: Mapping[str, str], directories: set[str], *, is_file: bool) -> str:
+    """Adds the directories that `path` needs to `directories`. Returns a path that is among `files` too, or ""."""
+    if is_file and path in directories:
+        return path
+    directory = posixpath.dirname(path) if is_file else path
+    while directory not in directories:
+        if directory in files:
+            return directory
+        directories.add(directory)
+        directory = posixpath.dirname(directory)
+    return ""
+
+
+def assign_permissions(spec: AppSpec, types: Mapping[str, PathType]) -> dict[str, Permission]:
+    """Returns the permission of each path that has one. Raises DocumentError if a path has two.
+
+    `types` has the paths that the installation creates. What is on the instance already stays as it is.
+    """
+    permissions: dict[str, Permission] = {}
+    for permission in spec.permissions:
+        if types.get(permission.object) == "file" and "file" in permission.types and _has_patterns(permission):
+            problem = f"{permission.object} is a file; its permissions cannot have `pattern` or `except`"
+            raise DocumentError(spec.file, permission.line, problem)
+        for path in _select_paths(permission, types):
+            if path in permissions:
+                problem = f"permissions of {path} are set twice (first on line {permissions[path].line})"
+                raise DocumentError(spec.file, permission.line, problem)
+            permissions[path] = permission
+    return permissions
+
+
+def _has_patterns(permission: Permission) -> bool:
+    return permission.pattern != "**" or bool(permission.excepts)
+
+
+def _select_paths(permission: Permission, types: Mapping[str, PathType]) -> Iterator[str]:
+    """A permission for a file applies to that file. One for a directory applies to what is in the directory."""
+    if types.get(permission.object) == "file":
+        if "file" in permission.types:
+            yield permission.object
+        return
+    base = permission.object.rstrip("/") + "/"
+    for path, path_type in types.items():
+        relative_path = path.removeprefix(base)
+        if path_type not in permission.types or relative_path == path:
+            continue
+        is_match = _matches(relative_path, permission.pattern)
+        if is_match and not any(_matches(relative_path, pattern) for pattern in permission.excepts):
+            yield path
+
+
+def _matches(relative_path: str, pattern: str) -> bool:
+    """Matches a relative path. `**` matches everything; `*` matches part of a name, but no slash."""
+    if pattern == "**":
+        return True
+    # Path and pattern must have the same number of slashes. Then `*` cannot match a slash.
+    return relative_path.count("/") == pattern.count("/") and wildcards.matches(
+        relative_path, _compile_pattern(pattern)
+    )
+
+
+@functools.lru_cache(maxsize=wildcards.PARSED_MAX)
+def _compile_pattern(pattern: str) -> wildcards.ResolvedPattern:
+    """Compiles `pattern`. Only `*` is a wildcard; a question mark matches itself."""
+    return wildcards.resolve_pattern((char, char != "*") for char in pattern)
