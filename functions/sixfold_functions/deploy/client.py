@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import os
 from collections.abc import AsyncGenerator, AsyncIterator
+from pathlib import Path
 from typing import TypeVar
 
 import msgspec
@@ -265,8 +267,18 @@ def _decode(process: Process, cls: type[E], record: Record) -> E | None:
     return event if isinstance(event, cls) else None
 
 
-def lint_appspec(text: bytes, file: str) -> tuple[str, ...]:
-    """Checks an AppSpec strictly, and returns its warnings. Raises yaml_document.DocumentError."""
-    from sixfold_functions.deploy.revision import appspec  # other commands need no YAML parser
+def lint_appspec(text: bytes, file: str, directory: Path) -> list[str]:
+    """Checks an AppSpec strictly. Raises yaml_document.DocumentError.
 
-    return appspec.parse(text, file, strict=True).warnings
+    Returns its warnings, and those about its scripts, as far as the revision's `directory` has them.
+    """
+    from sixfold_functions.deploy.revision import appspec, assumptions  # other commands need no YAML parser
+
+    spec = appspec.parse(text, file, strict=True)
+    warnings = list(spec.warnings)
+    paths = [directory / script.location for scripts in spec.hooks.values() for script in scripts]
+    for path in filter(os.path.isfile, paths):
+        with contextlib.suppress(OSError), path.open("rb") as stream:
+            lines = assumptions.find(stream.read(assumptions.SCRIPT_BYTES_MAX))
+            warnings += [f"{path}:{line}: {assumption.advice}" for assumption, line in lines.items()]
+    return warnings

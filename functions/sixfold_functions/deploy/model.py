@@ -265,6 +265,15 @@ def join_names(items: Sequence[str]) -> str:
     return "; ".join(items[:_LISTED_NAMES_MAX]) + (f"; and {unlisted_count} more" if unlisted_count > 0 else "")
 
 
+def shorten(message: str, chars_max: int) -> str:
+    """Removes the middle of a message that is too long. Its start says what has failed, and its end what to do."""
+    if len(message) <= chars_max:
+        return message
+    start_chars = chars_max // 3
+    end_chars = chars_max - start_chars - 1
+    return f"{message[:start_chars]}…{message[-end_chars:]}"
+
+
 def format_still_serving(instances: Sequence[str]) -> str:
     """Returns a sentence about new instances that could not be taken out of the traffic; empty if there are none."""
     advice = "Remove them with `sixfold deploy deregister` when the old instances are healthy"

@@ -46,7 +46,7 @@ GroupEvent = (
     | GroupMembershipChanged
 )
 Effect = Event | AgentCommand | Timer
-_FAILURE_CHARS_MAX = 400
+_FAILURE_CHARS_MAX = 500
 
 
 class _Decision:
@@ -387,7 +387,7 @@ class _Decision:
     def _fail_target(self, instance: str, message: str, step: Step | None = None) -> None:
         self._put(instance, None)
         self._set_status(instance, model.FAILED, message=message, step=step)
-        self._set(failures=(*self.running.failures, f"{instance}: {message[:_FAILURE_CHARS_MAX]}"))
+        self._set(failures=(*self.running.failures, f"{instance}: {model.shorten(message, _FAILURE_CHARS_MAX)}"))
         # An original instance that cannot be taken out would keep serving the old revision beside the new one.
         stays = self.plan.labels.get(instance) == "Blue" and not model.is_repair(self.running.spec)
         if stays or len(self.running.failures) > self.running.current_phase.failures_max:

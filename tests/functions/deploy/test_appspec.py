@@ -18,6 +18,7 @@ from tests.support.pages import ROOT, Page
 from sixfold.errors import SixfoldError
 from sixfold.files import yaml_document
 from sixfold.files.archive import UNPACKED_BYTES_MAX, ArchiveError, unpack
+from sixfold_functions.deploy import client
 from sixfold_functions.deploy.revision import appspec, bundle
 
 COMPLETE = b"""\
@@ -171,6 +172,23 @@ def test_a_mode_that_ruby_misreads_is_set_as_written_with_a_warning() -> None:
     spec = appspec.parse(HEAD + (PERMISSION % ", mode: 0644, acls: ['d:u:ann:rw']").encode())
     assert (spec.permissions[0].mode, spec.permissions[0].acls) == (0o644, ("d:u:ann:rw",))
     assert "AWS reads it as 420" in spec.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("cd /opt/codedeploy-agent/deployment-root/$DEPLOYMENT_GROUP_ID", "whose agent runs as root"),
+        ("cp -r ./deployment-root/$DEPLOYMENT_GROUP_ID/$DEPLOYMENT_ID/deployment-archive /srv", "starts in its revision"),
+        ("rm -f *-cleanup", "set file_exists_behavior"),
+        ("unzip ../bundle.tar", "no bundle.tar"),
+        ("sudo systemctl restart codedeploy-agent", "sixfold-agent"),
+        ("id=$(curl http://169.254.169.254/latest/meta-data/instance-id)", "use INSTANCE_ID"),
+    ],
+)
+def test_lint_names_what_a_hook_expects_of_a_machine_at_aws(tmp_path: Path, line: str, advice: str) -> None:
+    (tmp_path / "a").write_text(f"# {line}\n./cleanup.sh\n{line}\n{line}\n")
+    (warning,) = client.lint_appspec(HEAD + (SCRIPT % "}, {location: built").encode(), "appspec.yml", tmp_path)
+    assert re.match(f"{re.escape(str(tmp_path))}/a:3: .*{advice}", warning)
 
 
 def test_warnings_are_limited() -> None:

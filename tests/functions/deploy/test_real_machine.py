@@ -1,4 +1,4 @@
-"""The agent as root on a machine of its own: a mount namespace with a private /etc, /srv, /var and /run."""
+"""The agent as root on a machine of its own: a mount namespace with a private /etc, /opt, /srv, /var and /run."""
 
 from __future__ import annotations
 
@@ -34,6 +34,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 MOUNTS = """set -e
 mount -t tmpfs -o mode=755 none /run; cp -a /etc /run/etc; mount --bind /run/etc /etc
 mount -t tmpfs -o mode=755 none /srv; mount -t tmpfs -o mode=755 none /var
+mkdir -m 755 /run/opt
+for tool in /opt/*/; do
+  if [ -d "$tool" ] && [ "$tool" != /opt/codedeploy-agent/ ]; then mkdir "/run$tool"; mount --rbind "$tool" "/run$tool"; fi
+done
+mount --rbind /run/opt /opt
 echo ready; read -r end"""
 UNIT = "/etc/systemd/system/sixfold-agent.service"
 APPSPEC = """version: 0.0
@@ -48,6 +53,7 @@ permissions:
 hooks:
   AfterInstall:
     - {location: probe.py, runas: daemon}
+    - {location: aws.sh, runas: daemon}
   ApplicationStart:
     - {location: start.sh, runas: root}
 """
@@ -60,6 +66,14 @@ http {
 }"""
 START = "[[ -e /run/web.pid ]] || nginx -c /etc/web.conf -e /run/web.log >/dev/null 2>&1"
 """It names no interpreter, and needs root's shell."""
+AWS_HOOK = """#!/bin/sh -e
+root=/opt/codedeploy-agent/deployment-root
+revision=$root/$DEPLOYMENT_GROUP_ID/$DEPLOYMENT_ID
+[ "$(find "$revision/deployment-archive" -name aws.sh)" -ef "$0" ]
+for name in most_recent_install last_successful_install; do
+  [ "$(cat "$root/deployment-instructions/${DEPLOYMENT_GROUP_ID}_$name")" = "$revision" ]
+done
+"""
 PROBE = """#!/usr/bin/python3
 import os, pathlib
 revision = pathlib.Path(__file__).parent
@@ -156,7 +170,7 @@ async def test_nginx_serves_what_the_installed_service_deploys(
     environment = {"PATH": f"{os.environ['PATH']}:/usr/sbin"}
     system.agents["web-1"] = await asyncio.create_subprocess_exec(*command, env=environment)
     pages = dict.fromkeys(("index.html", "other.html", "old/a.html", "secret.key", "shared.txt", "private/a"), "one")
-    files = {"appspec.yml": APPSPEC, "web.conf": NGINX, "start.sh": START, "probe.py": PROBE}
+    files = {"appspec.yml": APPSPEC, "web.conf": NGINX, "start.sh": START, "probe.py": PROBE, "aws.sh": AWS_HOOK}
     site = write_files(write_files(tmp_path / "revision", files) / "site", pages)
     (site / "secret.key").chmod(0o600)
     (site / "private").chmod(0o700)
@@ -187,6 +201,11 @@ async def test_nginx_serves_what_the_installed_service_deploys(
     assert (await system.deploy("d3", hooks(AfterInstall="true"))).status == "Succeeded"
     assert list(machine.path("/var/www/html").iterdir()) == []
     assert [machine.path(name).exists() for name in ("/etc/web.conf", "/srv/storage/index.html")] == [False, True]
+
+    shutil.rmtree(machine.path("/opt/codedeploy-agent/deployment-root"))
+    write_files(machine.path("/opt/codedeploy-agent"), {"bin/codedeploy-agent": ""})
+    assert "because AWS's own agent is installed there" in (await deploy(system, "beside-aws", site.parent)).reason
+    assert not machine.path("/opt/codedeploy-agent/deployment-root").exists()
 
     (site.parent / "probe.py").chmod(0o700)
     assert "probe.py has mode 0700" in (await deploy(system, "d4", site.parent)).reason

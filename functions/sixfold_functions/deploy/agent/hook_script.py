@@ -24,6 +24,7 @@ from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold_functions.deploy.agent import login, messages
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
+from sixfold_functions.deploy.revision import assumptions
 from sixfold_functions.deploy.revision.appspec import Script
 from sixfold_functions.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
 
@@ -50,6 +51,8 @@ class ScriptError(SixfoldError):
         super().__init__(f"script {script} {problem}")
         self.code = code
         self.script = script
+        self.advice: list[str] = []
+        """Sentences about likely causes, and what to do."""
 
 
 class ScriptLog:
@@ -198,6 +201,15 @@ def build_sandbox(data_dir: Path, directory: StateDirectory, archive: Path) -> t
         writable=[archive, directory.root, directory.home],
         survives_parent=True,
     )
+
+
+def read(directory: Path, name: str) -> bytes:
+    """Returns the start of the script `name` in the revision's `directory`; empty if it cannot be read."""
+    with contextlib.suppress(OSError, SixfoldError), open_pinned(directory / name, directory) as script:
+        if script.is_file():
+            with script.open("rb") as file:
+                return file.read(assumptions.SCRIPT_BYTES_MAX)
+    return b""
 
 
 def _prepare_script(directory: Path, name: str, log: ScriptLog, *, executable: bool) -> bytes:

@@ -25,14 +25,14 @@ from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.archive import unpack
 from sixfold.files.lock import FileLock
-from sixfold_functions.deploy import signed_command
-from sixfold_functions.deploy.agent import hook_script, installer, login, messages
+from sixfold_functions.deploy import model, signed_command
+from sixfold_functions.deploy.agent import deployment_root, hook_script, installer, login, messages
 from sixfold_functions.deploy.agent.agent import compute_backoff_s
 from sixfold_functions.deploy.agent.gateway_client import Connection, GatewayError, UnreachableError
 from sixfold_functions.deploy.agent.role_files import Endpoint, RoleFiles
 from sixfold_functions.deploy.agent.settings import Settings
-from sixfold_functions.deploy.agent.state_directory import StateDirectory, to_safe_name
-from sixfold_functions.deploy.revision import appspec, bundle
+from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, to_safe_name
+from sixfold_functions.deploy.revision import appspec, assumptions, bundle
 from sixfold_functions.deploy.signed_command import Command
 from sixfold_functions.sandbox import search_path
 
@@ -124,9 +124,9 @@ class _Runner:
                 outcome = {"status": "Succeeded"}
         except (SixfoldError, GatewayError, OSError) as error:
             log.write_line(f"[agent]{event} failed: {error}")
-            message = (
-                str(error).encode(errors="replace").decode()[:_MESSAGE_CHARS_MAX]
-            )  # a file's name may be any bytes
+            advice = error.advice if isinstance(error, hook_script.ScriptError) else []
+            text = ". ".join([str(error), *advice]).encode(errors="replace").decode()  # a name may be any bytes
+            message = model.shorten(text, _MESSAGE_CHARS_MAX)
             if event in command.ignore_failures and not self._stop_reason:
                 outcome = {"status": "Skipped", "message": f"failure ignored: {message}"}
             else:
@@ -150,11 +150,32 @@ class _Runner:
             for script in scripts:
                 log.write_line(f"LifecycleEvent - {event}")
                 log.write_line(f"Script - {script.location}")
-                await self._run_until_stopped(
-                    functools.partial(self._run_script, event, script, revision / "archive", log)
-                )
+                advice = await asyncio.to_thread(self._prepare_machine, revision, script, log)
+                try:
+                    await self._run_until_stopped(
+                        functools.partial(self._run_script, event, script, get_archive(revision), log)
+                    )
+                except hook_script.ScriptError as error:
+                    error.advice = advice
+                    raise
 
         return _Job(min(sum(script.timeout_s for script in scripts), appspec.TIMEOUT_S_MAX), run_scripts)
+
+    def _prepare_machine(self, revision: Path, script: appspec.Script, log: hook_script.ScriptLog) -> list[str]:
+        """Gives a script the paths of AWS's agent. Logs and returns advice on what it names, but does not get."""
+        problem = deployment_root.update(self._directory, revision)
+        advice = []
+        for assumption, line in assumptions.find(hook_script.read(get_archive(revision), script.location)).items():
+            if assumption is not assumptions.DEPLOYMENT_ROOT:
+                advice.append(f"Line {line}: {assumption.advice}")
+            elif problem:
+                advice.append(
+                    f"Line {line}: the revision is not in /opt/codedeploy-agent, because {problem}; use the working "
+                    "directory, which has the revision"
+                )
+        for text in advice:  # a script without `set -e` may succeed all the same
+            log.write_line(f"[agent]{text}")
+        return advice
 
     async def _run_until_stopped(self, work: Callable[[], Awaitable[None]]) -> None:
         """Runs `work`. Raises StoppedError if a call of the method `stop` cancels the work."""
@@ -249,7 +270,7 @@ class _Runner:
             await self._clock.sleep(compute_backoff_s(failures))
 
     def _unpack(self, path: Path) -> None:
-        archive = self._revision / "archive"
+        archive = get_archive(self._revision)
         contents = bundle.inspect(path, self._command.appspec)
         unpack(path, archive, contents.prefix)
         # Later commands and the next deployment read this copy, because scripts can change the one in the archive.
@@ -259,7 +280,7 @@ class _Runner:
         spec = _read_spec(self._revision)
         if spec.file_exists is None:
             spec = dataclasses.replace(spec, file_exists=appspec.FileExists(self._command.file_exists_behavior))
-        installer.install(self._directory, self._group_id, spec, self._revision / "archive")
+        installer.install(self._directory, self._group_id, spec, get_archive(self._revision))
         self._directory.set_last_install(self._group_id, self._command.deployment_id)
 
 

@@ -1,7 +1,7 @@
 """Data directory of the agent: the revisions, and what was installed.
 
 If the agent runs as root, scripts can run as other users (`runas`). These users can then traverse the directories down
-to a revision's `archive/` and to `role/`, but not list them. A simulated instance has its file system in `root/`.
+to a revision's files and to `role/`, but not list them. A simulated instance has its file system in `root/`.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ class StateDirectory:
     def revision(self, group_id: str, deployment_id: str) -> Path:
         """Returns the path of the directory in which the agent keeps the files of one deployment.
 
-        The directory contains `<digest>.tar.gz`, the unpacked `archive/`, `spec` and `logs/`. Other users can read
-        only `archive/`, as far as its modes allow.
+        The directory contains `<digest>.tar.gz`, the unpacked `deployment-archive/`, `spec` and `logs/`. Other users
+        can read only `deployment-archive/`, as far as its modes allow.
         """
         return self._revisions / group_id / to_safe_name(deployment_id)
 
@@ -121,7 +121,7 @@ class StateDirectory:
         if deployment_id is None:
             return None
         directory = self.revision(group_id, deployment_id)
-        return directory if (directory / "archive").is_dir() else None
+        return directory if get_archive(directory).is_dir() else None
 
     def set_last_install(self, group_id: str, deployment_id: str) -> None:
         LAST_INSTALL.write(self._instructions / f"{group_id}_last_successful_install", deployment_id)
@@ -137,6 +137,12 @@ class StateDirectory:
         removable = [directory for directory in directories if directory.name not in retained]
         for directory in removable[: max(0, len(directories) - REVISIONS_MAX)]:
             shutil.rmtree(directory, ignore_errors=True)
+
+
+def get_archive(revision: Path) -> Path:
+    """Returns the directory with the files of a revision. It has the same name as at AWS, which hooks depend on."""
+    of_earlier_build = revision / "archive"
+    return of_earlier_build if of_earlier_build.is_dir() else revision / "deployment-archive"
 
 
 def to_safe_name(identifier: str) -> str:

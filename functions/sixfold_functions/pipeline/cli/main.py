@@ -205,7 +205,7 @@ def lint(file: Annotated[Path, typer.Argument(help="The file to check.")] = Path
             elif action.provider == "CodeDeploy":
                 path = file.parent / action.configuration.get("AppSpecPath", "appspec.yml")
                 if path.is_file():  # otherwise a build may create it
-                    warnings += deploy.lint_appspec(read_file(path), str(path))
+                    warnings += deploy.lint_appspec(read_file(path), str(path), file.parent)
         except errors.SixfoldError as error:
             problems.append(str(error))
     if problems:
