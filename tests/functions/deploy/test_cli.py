@@ -186,6 +186,8 @@ async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(syst
     assert (completed.returncode, "\n  [stderr]stuck\n" in completed.stderr) == (1, True), (
         "the old revision cannot stop"
     )
+    advice = f"from deployment {started['deployment_id']}. To replace it, deploy once with --ignore-application-stop-"
+    assert advice in " ".join(completed.stdout.split())
     completed = await asyncio.to_thread(
         run, "deploy", *group, directory, "--wait", "--ignore-application-stop-failures"
     )
@@ -208,6 +210,22 @@ async def test_create_says_for_which_deployment_it_waits(system: System, tmp_pat
     (tmp_path / "appspec.yml").write_text("version: 0.0\nos: linux\n")
     await asyncio.to_thread(wait_for_notice)
     await run_ok(system, "deregister", "w-1")
+
+
+async def test_create_says_at_once_that_an_agent_has_never_connected(system: System, tmp_path: Path) -> None:
+    """Also for an instance whose turn has not come."""
+    async with system.client("n-1", "new") as client:
+        await client.get("/deploy/agents/n-1/commands")
+    await registration.register(system.process, "n-2", fleet="new")
+    create = ("deploy", "create", "--group", "new", "--application", "web", "--wait", "--directory", str(tmp_path))
+
+    def wait_for_notice() -> None:
+        with running(Sixfold(system.data_dir), *create, ready="n-2  its agent has never connected; start it"):
+            pass
+
+    (tmp_path / "appspec.yml").write_text("version: 0.0\nos: linux\n")
+    await asyncio.to_thread(wait_for_notice)
+    await run_ok(system, "group", "delete", "web", "new")
 
 
 async def test_what_an_instance_reports_is_text_and_nothing_else_at_the_operators_terminal(system: System) -> None:

@@ -42,6 +42,10 @@ INSTALL_S_MAX = 600
 """Time limit for Install that the agent reports to the system. The agent does not stop Install after this time."""
 _MESSAGE_CHARS_MAX = 1500
 _SCRIPT_CHARS_MAX = 1024
+_OLD_SCRIPT_ADVICE = (
+    "This script is of the installed revision, from deployment {}. To replace it, deploy once with "
+    "--ignore-application-stop-failures, or with `ignore_application_stop_failures: true` in pipeline.yaml"
+)
 
 
 class StoppedError(SixfoldError):
@@ -157,6 +161,8 @@ class _Runner:
                     )
                 except hook_script.ScriptError as error:
                     error.advice = advice
+                    if event in model.OLD_SCRIPTS and event not in self._command.ignore_failures:
+                        error.advice.append(_OLD_SCRIPT_ADVICE.format(revision.name))
                     raise
 
         return _Job(min(sum(script.timeout_s for script in scripts), appspec.TIMEOUT_S_MAX), run_scripts)

@@ -20,7 +20,7 @@ from sixfold.cli.command import Result, command, table
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested
-from sixfold_functions.deploy import client, model, plan
+from sixfold_functions.deploy import catalog, client, model, plan
 from sixfold_functions.deploy.cli import alarms, groups, instances, shared, traffic
 from sixfold_functions.deploy.cli.progress import (
     ProgressPrinter,
@@ -180,9 +180,10 @@ def _read_head_commit(directory: Path) -> str:
 async def _wait_for_end(
     process: Process, deployment: DeploymentChanged, timeout_s: float, *, quiet: bool
 ) -> DeploymentChanged:
+    printer = ProgressPrinter(await catalog.read(process))
     try:
         async with asyncio.timeout(timeout_s):
-            return await follow_changes(process, deployment, (lambda _: None) if quiet else ProgressPrinter())
+            return await follow_changes(process, deployment, (lambda _: None) if quiet else printer)
     except TimeoutError:
         raise StillRunningError(
             f"deployment {deployment.deployment_id} did not end within {timeout_s:g} s and is still running; follow it "
@@ -268,7 +269,7 @@ def watch(
         if as_json:
             return await follow_changes(process, state, output.print_json)
         if not output.console.is_terminal:
-            state = await follow_changes(process, state, ProgressPrinter())
+            state = await follow_changes(process, state, ProgressPrinter(await catalog.read(process)))
             _report(state).print(as_json=False)
             return state
         from rich.live import Live

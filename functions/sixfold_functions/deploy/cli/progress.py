@@ -14,7 +14,7 @@ from sixfold.cli import output
 from sixfold.process import Process
 from sixfold.waits import Wait
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentTargetChanged, Step
-from sixfold_functions.deploy import client, model
+from sixfold_functions.deploy import catalog, client, model
 
 Change = DeploymentChanged | DeploymentTargetChanged
 ROWS_MAX = 30
@@ -128,13 +128,18 @@ class PendingWork:
 class ProgressPrinter:
     """Prints a deployment's progress to standard error: each finished lifecycle event, and why the deployment waits."""
 
-    def __init__(self) -> None:
+    def __init__(self, deploy_catalog: catalog.Catalog) -> None:
+        self._without_agent = {name for name, instance in deploy_catalog.instances.items() if not instance.has_agent}
         self._last: dict[str, list[str]] = {}
         """The lines that were printed last, by instance. The empty key stands for the deployment itself."""
 
     def __call__(self, change: Change) -> None:
         if isinstance(change, DeploymentChanged):
             instance, lines = "", [] if change.status in model.ENDED else [format_hint(change)]
+        elif change.planned and change.instance in self._without_agent:
+            instance = change.instance
+            advice = f"start it, or remove the instance with `sixfold deploy deregister {instance}`"
+            lines = [f"{instance}  its agent has never connected; {advice}"]
         elif change.step is None:
             instance, lines = change.instance, [change.message and f"{change.instance}  {change.message}"]
         elif change.step.status == model.IN_PROGRESS:
