@@ -34,6 +34,8 @@ WEIGHTS = {
     "stop": 4,
     "retry": 5,
     "roll_back": 2,
+    "fill_balancer": 3,
+    "retag": 6,
     "restart": 2,
     "restore": 1,
 }
@@ -96,6 +98,10 @@ def _list_arguments(model: Model) -> dict[str, list[tuple[str, ...]]]:
         ],
         "retry": [(execution.name, execution.stage) for execution in retried],
         "roll_back": [(execution.name,) for execution in [*deployed, executions[-1]]],
+        "fill_balancer": [] if model.balancer.servers else [()],
+        "retag": [
+            (mode, *changes) for changes in model.balancer.list_changes() for mode in ("running", "paused", "paused")
+        ],
         "restart": [("SIGTERM",), ("SIGKILL",)],
         # A deployment whose agent has lost its files fails only after the agent's timeout.
         "restore": [] if model.list_at_gates("deploy") else [()],

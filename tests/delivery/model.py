@@ -15,6 +15,8 @@ from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from tests.delivery.balancer import BalancerModel
+
 INSTANCES = ("i-1", "i-2", "i-3")
 BUILT_BRANCHES = ("main", "release", "topic")
 SOURCE_BRANCHES = ("feature-a", "feature-b", "docs")
@@ -78,6 +80,7 @@ class Model:
         self.pulls: dict[str, PullRequest] = {}
         self.executions: dict[str, Execution] = {}
         self.instances: dict[str, str | None] = dict.fromkeys(INSTANCES)
+        self.balancer = BalancerModel(INSTANCES)
         self._commit_count = 0
         self._last_good = ""
         self._deployments: Counter[str] = Counter()
@@ -101,6 +104,7 @@ class Model:
             state[f"execution {name}"] = (execution.status, dict(execution.actions))
         state["processes at gates"] = sorted(execution.name for execution in self.list_at_gates())
         state["deployments"] = dict(+self._deployments)
+        state["servers of the load balancer"] = self.balancer.servers
         return state | {f"instance {instance}": commit for instance, commit in self.instances.items()}
 
     def list_at_gates(self, stage: str = "") -> list[Execution]:
@@ -225,6 +229,17 @@ class Model:
             raise RejectionError("UnableToRollbackStage")
         self._start(target.ref, target.commit, is_rollback=True)
         self._advance()
+
+    # Steps of the load balancer.
+
+    def fill_balancer(self) -> None:
+        """Creates the load balancer again, with all instances. Its group selects them."""
+        self.balancer.fill()
+
+    def retag(self, mode: str, *changes: str) -> None:
+        """Changes tags of instances, or those that the group selects, while `deploy.start` is `running` or `paused`."""
+        del mode
+        self.balancer.change(changes)
 
     # Steps of the system.
 

@@ -15,6 +15,7 @@ import httpx
 import pytest
 from examples.demo.system import Shell, kill_processes
 from tests.clients.cases import REGION, Account
+from tests.delivery.balancer import Balancer
 from tests.delivery.model import INSTANCES, name_execution
 from tests.functions.deploy.local_system import write_files
 from tests.functions.git.git_client import Git
@@ -89,6 +90,7 @@ class System:
         self._tree = ProcessTree(self.data_dir, only="backup,deploy,pipeline")
         self._shell = Shell(self.data_dir, self._tree.bus_url, self._work)
         self._git = Git(self._work, self.data_dir)
+        self._balancer = Balancer(self._shell, INSTANCES)
         self._name = "web"
         self._commits: dict[str, str] = {}
         """The model's name for each commit id."""
@@ -123,6 +125,7 @@ class System:
         if system_file.read(self.data_dir):
             await self._tree.kill()
         await self._kill_leftovers()
+        self._balancer.close()
         unseal_secrets.drop(self.data_dir)
 
     # Steps of Git.
@@ -205,6 +208,14 @@ class System:
             pipelineName=self._name, stageName="deploy", targetPipelineExecutionId=self._execution_ids[name]
         )
 
+    # Steps of the load balancer.
+
+    async def fill_balancer(self) -> None:
+        await self._balancer.fill(self._codedeploy)
+
+    async def retag(self, mode: str, *changes: str) -> None:
+        await self._balancer.change(self._codedeploy, mode, changes)
+
     # Steps of the system.
 
     async def restart(self, signal: str) -> None:
@@ -264,6 +275,7 @@ class System:
             state |= self._describe_executions()
         state["processes at gates"] = self._list_at_gates()
         state["deployments"] = self._count_deployments()
+        state["servers of the load balancer"] = await self._balancer.list_servers()
         return state | {f"instance {instance}": self._read_revision(instance) for instance in INSTANCES}
 
     def _name_commit(self, commit: str) -> str:

@@ -24,6 +24,9 @@ STEPS: tuple[history.Step, ...] = (
     ("delete_branch", "topic"),
     ("push", "feature-a", "force"),
     ("close_pull", "pull/2"),
+    # An instance leaves the load balancer, also if the group changes before the retag is handled.
+    ("fill_balancer",),
+    ("retag", "running", "i-1=b"),
     # A deployment that a crash or a stop ends is rolled back. A build starts again.
     ("finish", "main c4", "Succeeded"),
     ("restart", "SIGKILL"),
@@ -45,6 +48,7 @@ STEPS: tuple[history.Step, ...] = (
     ("stop", "release c8", "wait"),
     ("finish", "release c8", "Succeeded"),
     ("restart", "SIGTERM"),  # without a build, for which it would wait 20 s
+    ("retag", "paused", "i-3=b", "group=c"),
     # These start nothing.
     ("push", "release"),
     ("push", "main", "ci.skip"),

@@ -91,18 +91,19 @@ def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalo
     """
     name = change.entry.removeprefix("instance/")
     before, after = _decode_instance(change.previous), _decode_instance(change.document)
-    events, old_balancers, current_balancers = list[Event](), set[str](), set[str]()
+    events, old_balancers = list[Event](), set[str]()
     for group_id, group in deploy_catalog.groups.items():
         was_member = before is not None and group.selects(before)
         is_member = after is not None and group.selects(after)
         joined = is_member and after and after.has_agent and not (was_member and before and before.has_agent)
         if joined or (was_member and not is_member):
             events.append(GroupMembershipChanged(group_id=group_id, instance=name, joined=is_member, at_ms=at_ms))
-        if was_member or is_member:
-            (current_balancers if is_member else old_balancers).update(group.balancers.names)
+        if was_member:
+            old_balancers.update(group.balancers.names)
     removals = [
         TrafficChangeRequested(balancer=balancer_name, instance=name, action="remove")
-        for balancer_name in sorted(old_balancers - current_balancers)
+        for balancer_name in sorted(old_balancers)
+        if not deploy_catalog.is_behind_balancer(name, balancer_name)  # a later change may have brought it back
     ]
     return [*events, *removals]
 

@@ -105,6 +105,11 @@ class Catalog(Entries):
             balancer in group.balancers.names and group.selects(entry) for group in self.groups.values()
         )
 
+    def select_behind_balancer(self, balancer: str) -> set[str]:
+        """Returns the names of the instances that the deployment groups with this load balancer select."""
+        groups = [group for group in self.groups.values() if balancer in group.balancers.names]
+        return {name for group in groups for name, instance in self.instances.items() if group.selects(instance)}
+
     def require_balancer(self, name: str) -> Balancer:
         """Returns a load balancer. Raises UsageError if there is none."""
         if name not in self.balancers:

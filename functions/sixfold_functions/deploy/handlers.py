@@ -92,12 +92,12 @@ async def start(event: DeploymentRequested | DeploymentStopRequested | DeployCat
                 rollback=event.rollback,
             )
             ctx.emit(stop)
-    elif event.entry.startswith("group/"):
-        ctx.emit(*admission.build_departure_events(event, await catalog.read(ctx.process), ctx.record.timestamp_ms))
-    elif event.entry.startswith(("instance/", "balancer/")):
+    elif event.entry.startswith(("group/", "instance/", "balancer/")):
         deploy_catalog = await catalog.read(ctx.process)
         ctx.emit(*balancers.build_requests_after(event, deploy_catalog))
-        if event.entry.startswith("instance/"):
+        if event.entry.startswith("group/"):
+            ctx.emit(*admission.build_departure_events(event, deploy_catalog, ctx.record.timestamp_ms))
+        elif event.entry.startswith("instance/"):
             ctx.emit(*admission.build_membership_events(event, deploy_catalog, ctx.record.timestamp_ms))
 
 
@@ -214,12 +214,16 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         change = servers.Change(request=event, started_at_ms=now_ms)
         ctx.emit(*servers.report(change, now_ms, model.FAILED, f"its group no longer has it behind {name!r}"))
         event = TrafficChangeRequested(balancer=name, instance=event.instance, action="remove")
+    if event.action != "check":
+        pool, reports = servers.request(pool, event, now_ms)
+        ctx.emit(*reports)
+    pool, reports = servers.follow_selection(pool, name, deploy_catalog.select_behind_balancer(name), now_ms)
+    ctx.emit(*reports)
+    is_converged = False
     if event.action == "check":
         pool, reports, is_converged = await reconciler.check(balancer, pool, deploy_catalog, ctx)
+        ctx.emit(*reports)
         next_s = reconciler.BUSY_INTERVAL_S if pool.checked_ms else reconciler.IDLE_INTERVAL_S
-    else:
-        (pool, reports), is_converged = servers.request(pool, event, now_ms), False
-    ctx.emit(*reports)
     if pool != before:
         pools.put(name, pool)
     if not is_converged or (balancer.socket and pool.servers):

@@ -178,7 +178,10 @@ def test_a_mode_that_ruby_misreads_is_set_as_written_with_a_warning() -> None:
     ("line", "advice"),
     [
         ("cd /opt/codedeploy-agent/deployment-root/$DEPLOYMENT_GROUP_ID", "whose agent runs as root"),
-        ("cp -r ./deployment-root/$DEPLOYMENT_GROUP_ID/$DEPLOYMENT_ID/deployment-archive /srv", "starts in its revision"),
+        (
+            "cp -r ./deployment-root/$DEPLOYMENT_GROUP_ID/$DEPLOYMENT_ID/deployment-archive /srv",
+            "starts in its revision",
+        ),
         ("rm -f *-cleanup", "set file_exists_behavior"),
         ("unzip ../bundle.tar", "no bundle.tar"),
         ("sudo systemctl restart codedeploy-agent", "sixfold-agent"),

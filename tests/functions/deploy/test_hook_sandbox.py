@@ -134,7 +134,9 @@ async def test_a_failing_hook_says_what_the_likely_cause_is(system: System) -> N
     assert "127: a program is not in the sandbox; name its directory in SIXFOLD_SANDBOX_TOOLS" in missing.reason
     files = {**hooks(AfterInstall=""), "AfterInstall.sh": "#!/bin/sh\r\ntrue\r\n"}
     assert "its lines end with CRLF" in (await system.deploy("d2", files)).reason
-    files = hooks(AfterInstall="cd /opt/codedeploy-agent/deployment-root/$DEPLOYMENT_GROUP_ID || printf %2000d 0; false")
+    files = hooks(
+        AfterInstall="cd /opt/codedeploy-agent/deployment-root/$DEPLOYMENT_GROUP_ID || printf %2000d 0; false"
+    )
     reason = (await system.deploy("d3", files)).reason
     assert "Line 2: the revision is not in /opt/codedeploy-agent, because a simulated instance has none" in reason
 

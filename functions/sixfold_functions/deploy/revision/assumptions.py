@@ -31,7 +31,9 @@ _ASSUMPTIONS = (
         re.compile(r"(?:\*|_ID\}?)-?cleanup\b"),
         "a hook cannot delete the list of installed files; set file_exists_behavior in the AppSpec",
     ),
-    Assumption(re.compile(r"/bundle\.tar\b"), "there is no bundle.tar; use the unpacked files in the working directory"),
+    Assumption(
+        re.compile(r"/bundle\.tar\b"), "there is no bundle.tar; use the unpacked files in the working directory"
+    ),
     Assumption(
         re.compile(r"(?:service|systemctl \w+|init\.d/) ?codedeploy-agent|/(?:etc|var/log/aws)/codedeploy-agent"),
         "the service, settings and log of AWS's agent do not exist; this agent's service is sixfold-agent",

@@ -24,7 +24,8 @@ def build_requests_after(change: DeployCatalogChanged, deploy_catalog: catalog.C
     """Returns the requests to send to load balancers after the deployment catalog has changed.
 
     If an instance was deleted, each load balancer is asked to remove it. If a load balancer was changed, a check of
-    that load balancer is requested.
+    that load balancer is requested. After any other change of an instance or a group, all are checked: the check
+    removes what no group selects now, whatever other changes have followed this one.
     """
     kind, _, name = change.entry.partition("/")
     if kind == "instance" and not change.document:
@@ -32,6 +33,8 @@ def build_requests_after(change: DeployCatalogChanged, deploy_catalog: catalog.C
             TrafficChangeRequested(balancer=balancer, instance=name, action="remove")
             for balancer in deploy_catalog.balancers
         ]
+    if kind in ("instance", "group"):
+        return [check_request(balancer) for balancer in deploy_catalog.balancers]
     return [check_request(name)] if kind == "balancer" else []
 
 

@@ -16,7 +16,7 @@ The two stages never end in the same call. So the wanted state is durable before
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -75,6 +75,8 @@ class Server(msgspec.Struct, frozen=True, kw_only=True):
     """`IP:PORT`."""
     weight: int | None = None
     change: Change | None = None
+    was_selected: bool = False
+    """Whether a group with this load balancer has selected the instance since it was last allowed."""
 
 
 class Pool(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,6 +126,8 @@ def request(
     server, reports = pool.servers.get(name, Server()), []
     if change_request.action in ("allow", "weigh"):
         server = replace(server, weight=max(1, min(change_request.weight, WEIGHT_MAX)))
+    if change_request.action == "allow":
+        server = replace(server, was_selected=False)
     if change_request.action in (*_EVENTS, "remove") and not (
         server.change and server.change.request == change_request
     ):
@@ -133,6 +137,28 @@ def request(
             )
         server = replace(server, change=change)
     return replace(pool, servers={**pool.servers, name: server}), reports
+
+
+def follow_selection(
+    pool: Pool, balancer: str, selected: Set[str], now_ms: int
+) -> tuple[Pool, list[DeploymentStepReported]]:
+    """Starts to remove each server that was selected, but is not among the `selected` instances now.
+
+    One that no group has selected yet stays: it is a new instance of a blue/green deployment, or it was added with the
+    load balancer. Returns the new pool, and a report for each change that a removal has replaced.
+    """
+    servers = {
+        name: replace(server, was_selected=True) if name in selected else server
+        for name, server in pool.servers.items()
+    }
+    pool, reports = replace(pool, servers=servers), []
+    for name, server in servers.items():
+        is_leaving = server.change.request.action == "remove" if server.change else server.state == "removed"
+        if server.was_selected and name not in selected and not is_leaving:
+            removal = TrafficChangeRequested(balancer=balancer, instance=name, action="remove")
+            pool, failures = request(pool, removal, now_ms)
+            reports += failures
+    return pool, reports
 
 
 def report(change: Change, now_ms: int, status: str, message: str) -> list[DeploymentStepReported]:
