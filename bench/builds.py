@@ -59,7 +59,7 @@ async def _build(data_dir: Path) -> float:
 async def _hook(data_dir: Path) -> float:
     directory = StateDirectory(data_dir / "i-1")
     directory.create()
-    archive = directory.revision("group", "deployment") / "archive"
+    archive = directory.revision("group", "deployment") / "deployment-archive"
     archive.mkdir(parents=True)
     (archive / "hook.sh").write_text("#!/bin/sh\n:\n")
     (archive / "hook.sh").chmod(0o755)

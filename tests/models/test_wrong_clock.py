@@ -469,7 +469,7 @@ def test_an_agent_keeps_its_installed_and_current_revisions_whatever_their_dates
     directory = StateDirectory(tmp_path)
     names = ["installed", "current", *(f"d{number}" for number in range(REVISIONS_MAX))]
     for changed_s, name in enumerate(names):
-        (directory.revision("g", name) / "archive").mkdir(parents=True)
+        (directory.revision("g", name) / "deployment-archive").mkdir(parents=True)
         os.utime(directory.revision("g", name), (changed_s, changed_s))
     directory.plan("g").parent.mkdir(exist_ok=True)
     directory.set_last_install("g", "installed")

@@ -141,8 +141,7 @@ class StateDirectory:
 
 def get_archive(revision: Path) -> Path:
     """Returns the directory with the files of a revision. It has the same name as at AWS, which hooks depend on."""
-    of_earlier_build = revision / "archive"
-    return of_earlier_build if of_earlier_build.is_dir() else revision / "deployment-archive"
+    return revision / "deployment-archive"
 
 
 def to_safe_name(identifier: str) -> str:

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 from sixfold.files import private_files
 from sixfold_functions.deploy.agent.agent import StartError, check_settings
@@ -57,11 +58,12 @@ def install(settings: Settings) -> None:
     try:
         Connection(settings).poll_commands(-1, 0, [])
         private_files.make_directory(CONFIGURATION_DIRECTORY)
+        copies: dict[str, Any] = {}
         for field, name in _FILE_NAMES.items():
             if source := getattr(settings, field):
                 private_files.replace(CONFIGURATION_DIRECTORY / name, Path(source).read_bytes())
-                settings = settings._replace(**{field: str(CONFIGURATION_DIRECTORY / name)})
-        private_files.replace(UNIT, _build_unit(settings).encode())
+                copies[field] = str(CONFIGURATION_DIRECTORY / name)
+        private_files.replace(UNIT, _build_unit(settings._replace(**copies)).encode())
     except (GatewayError, private_files.PrivateFileError) as error:
         raise StartError(f"the service is not installed: {error}") from error
     UNIT.chmod(0o644)

@@ -444,9 +444,9 @@ def _check_unused_artifacts(spec: Buildspec, action: Action, *, in_file: bool) -
 
     In `pipeline.yaml`, raises ConfigurationError instead, because a deployment would take other files by default.
     """
-    taken = {_find_identifier(spec, action, output) for output in action.output_artifacts}
+    used_identifiers = {_find_identifier(spec, action, output) for output in action.output_artifacts}
     warnings = []
-    for identifier in sorted(spec.artifacts.keys() - taken):
+    for identifier in sorted(spec.artifacts.keys() - used_identifiers):
         subject = f"the secondary artifact {identifier[:100]}" if identifier else "an artifact"
         problem = f"the buildspec declares {subject}, but no output takes it"
         if in_file and action.action_type_id.category != "Rule":
