@@ -40,7 +40,7 @@ def copy_example(clone: Path, port: int) -> None:
     """Gives the reader a clone whose service listens on `port`."""
     ignored = shutil.ignore_patterns(".git", "secrets.yaml", "__pycache__")
     example = shutil.copytree(ROOT / EXAMPLE, clone / EXAMPLE, ignore=ignored)
-    for path in (example / "app/server.py", example / "scripts/validate.sh"):
+    for path in (example / "app/greeter.py", example / "scripts/validate.sh"):
         path.write_text(path.read_text().replace("8080", str(port)))
     (clone / ".venv").symlink_to(sys.prefix)
 
