@@ -65,7 +65,7 @@ async def _hook(data_dir: Path) -> float:
     (archive / "hook.sh").chmod(0o755)
     with contextlib.closing(hook_script.ScriptLog(data_dir / "scripts.log")) as log:
         return await _added_ms(
-            lambda: hook_script.build_sandbox(data_dir, directory, archive, {}),
+            lambda: hook_script.build_sandbox(data_dir, directory, archive),
             lambda sandbox: hook_script.run(
                 *(archive, "hook.sh"),
                 timeout_s=60,

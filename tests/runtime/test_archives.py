@@ -166,7 +166,7 @@ def assert_is_read_as_by(program: str, path: Path) -> None:
     """Compares the archive's files, also after each conversion, with those that `tar` or `unzip` extracts."""
     target = path.with_name("extracted")
     target.mkdir()
-    arguments = ["-xf", path] if program == "tar" else ["-qo", path]
+    arguments = ["-xf" if program == "tar" else "-qo", str(path)]
     environment = {**os.environ, "LC_ALL": "C.UTF-8"}
     completed = subprocess.run([program, *arguments], cwd=target, env=environment, capture_output=True, check=False)
     assert completed.returncode in (0, 1), completed.stderr  # 1 is unzip's warning about backslashes
