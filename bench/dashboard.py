@@ -24,8 +24,8 @@ from tests.support.waiting import eventually
 from bench import load, processes
 from sixfold import Context, bus, publisher
 from sixfold import clock as clocks
+from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.files import system_file
-from sixfold.functions import AnyFunction, Function
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
 from sixfold.worker import runner

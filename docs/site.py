@@ -124,7 +124,8 @@ def _settings(root: Path) -> dict[str, Any]:
 def build(root: Path, site: Path) -> None:
     """Builds the site of the repository `root`, and replaces the directory `site` with it. Raises SiteError."""
     with tempfile.TemporaryDirectory() as name:
-        work, pages = Path(name), list_pages(root)
+        work = Path(name)
+        pages = list_pages(root)
         for page in pages:
             _copy_page(root, page, work / "pages", pages)
         (work / "theme").mkdir()

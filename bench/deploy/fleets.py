@@ -20,7 +20,7 @@ from typing import Any
 
 from bench.deploy.system import Connection, System, memory_mb, running
 from bench.runtime.sides import SideError
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import content_store
 from sixfold_functions.deploy import model, owners, registration, signed_command
 from sixfold_functions.deploy.revision import bundle

@@ -30,8 +30,9 @@ from bench.__main__ import ROOT, print_results
 from bench.deploy.system import memory_mb
 from bench.event_time import app, publishers
 from bench.workflows.load import list_descendants
-from sixfold import Event, key_by
+from sixfold import Event
 from sixfold.bus import Bus, TopicPartition, open_bus, reader
+from sixfold.declaration import key_by
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
 

@@ -14,9 +14,9 @@ import time
 
 from bench.deploy.system import System, running
 from bench.runtime.sides import SideError
-from sixfold import garbage_collection
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
+from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_functions.pipeline import client, model
 

@@ -17,7 +17,7 @@ from bench.runtime.load import REGISTRY, Reading, SecondReading, Transformed, ou
 from bench.runtime.tally import OrderedTally, Tally, burn, print_report
 from sixfold import Batch, BatchContext, Context, Publisher, event_type, function
 from sixfold.bus import Bus, open_bus
-from sixfold.functions import AnyFunction, Delivery
+from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.telemetry import logs
 from sixfold.worker import runner

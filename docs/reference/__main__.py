@@ -18,7 +18,7 @@ from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.catalog import load_catalog
 from sixfold.cli import main
 from sixfold.cli.main import COMMANDS
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.supervisor import plan
 from sixfold.telemetry import metrics
 from sixfold.telemetry.skipped_records import SkipReason

@@ -16,7 +16,8 @@ from sixfold_functions.volume.protocol import placement
 
 HTTP = "HTTP"
 """The label of an edge that is not a topic."""
-CLIENT, GATEWAY = "client", "gateway"
+CLIENT = "client"
+GATEWAY = "gateway"
 """The participants of a flow that have no declaration of their topics."""
 INSTANCES = {"volume.storage": placement.NODES}
 """Services whose processes a diagram shows separately."""
@@ -133,12 +134,15 @@ def iter_handlers(capability: Capability) -> Iterator[Handler]:
     for function in load_functions(capability):
         reads = _list_topics((*function.on, *function.reads))
         writes = _list_topics((*function.emits, *function.replies))
-        kind, code = "function", function.handler
+        kind = "function"
+        code = function.handler
         if isinstance(function, WorkflowFunction):
-            kind, code = "workflow", function.workflow.body
+            kind = "workflow"
+            code = function.workflow.body
         yield Handler(function.name, kind, code.__name__, function.summary, reads, writes)
     for service in load_services(capability):
-        reads, writes = list(service.reads), list(service.writes)
+        reads = list(service.reads)
+        writes = list(service.writes)
         yield Handler(service.name, "service", service.run.__name__, service.summary, reads, writes)
 
 

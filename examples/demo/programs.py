@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from sixfold.errors import SixfoldError
-from sixfold_functions import debian
+from sixfold_functions.shared import debian
 
 
 class Program(NamedTuple):

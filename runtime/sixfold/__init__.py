@@ -1,6 +1,6 @@
 """Sixfold: an event-driven function framework on Kafka.
 
-Each public name is imported at first use, so that small programs can import a single module such as `sixfold.sigv4`.
+Each public name is imported at first use, so that small programs can import a single module such as `sixfold.auth.sigv4`.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from sixfold.app import App
-    from sixfold.context import BatchContext, Context
+    from sixfold.client.async_client import Client, FunctionStoppedError
+    from sixfold.client.sync_client import SyncClient
+    from sixfold.declaration.functions import ALL, Batch, Breaker, Function, Retry, function
+    from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold.errors import PermanentError, SixfoldError, TemporaryError
-    from sixfold.functions import ALL, Batch, Breaker, Function, Retry, function
+    from sixfold.invocation.context import BatchContext, Context
+    from sixfold.invocation.sync_context import SyncBatchContext, SyncContext
     from sixfold.publisher import Publisher
-    from sixfold.request_reply import Client, FunctionStoppedError
     from sixfold.services import Service, service
     from sixfold.state.table import Table
     from sixfold.state.windows import LateEventError
-    from sixfold.sync_client import SyncClient
-    from sixfold.sync_context import SyncBatchContext, SyncContext
-    from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Tumbling
     from sixfold.workflows.client import (
         RunCancelledError,
         RunEndedError,
@@ -92,16 +92,16 @@ __all__ = [
 
 _EXPORTS = {
     "sixfold.app": ("App",),
-    "sixfold.context": ("BatchContext", "Context"),
+    "sixfold.invocation.context": ("BatchContext", "Context"),
     "sixfold.errors": ("PermanentError", "SixfoldError", "TemporaryError"),
-    "sixfold.functions": ("ALL", "Batch", "Breaker", "Function", "Retry", "function"),
+    "sixfold.declaration.functions": ("ALL", "Batch", "Breaker", "Function", "Retry", "function"),
     "sixfold.publisher": ("Publisher",),
-    "sixfold.request_reply": ("Client", "FunctionStoppedError"),
-    "sixfold.sync_client": ("SyncClient",),
+    "sixfold.client.async_client": ("Client", "FunctionStoppedError"),
+    "sixfold.client.sync_client": ("SyncClient",),
     "sixfold.services": ("Service", "service"),
     "sixfold.state.windows": ("LateEventError",),
-    "sixfold.window_specs": ("ClosedWindow", "Hopping", "Session", "Sliding", "Tumbling"),
-    "sixfold.sync_context": ("SyncBatchContext", "SyncContext"),
+    "sixfold.declaration.window_specs": ("ClosedWindow", "Hopping", "Session", "Sliding", "Tumbling"),
+    "sixfold.invocation.sync_context": ("SyncBatchContext", "SyncContext"),
     "sixfold.state.table": ("Table",),
     "sixfold.workflows.client": (
         "RunCancelledError",

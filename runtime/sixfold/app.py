@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from sixfold import errors
-from sixfold.files import system_file
-from sixfold.functions import (
+from sixfold.declaration.functions import (
     AnyFunction,
     DuplicateFunctionError,
     Function,
@@ -21,12 +20,13 @@ from sixfold.functions import (
     format_callable,
     to_tuple,
 )
+from sixfold.files import system_file
 from sixfold_events import AnyEvent, Event, is_event_class
 
 if TYPE_CHECKING:
-    from sixfold.hosting import ClientSpec
-    from sixfold.request_reply import Client
-    from sixfold.sync_client import SyncClient
+    from sixfold.client.async_client import Client
+    from sixfold.client.hosting import ClientSpec
+    from sixfold.client.sync_client import SyncClient
     from sixfold.workflows.declaration import AnyWorkflow
 
 
@@ -114,7 +114,7 @@ class App:
         SIXFOLD_BUS, the bus of the system in that directory, or the embedded log. While a `Harness` is open, the client
         uses its bus instead, whatever the arguments are. Raises the errors of `open_bus`.
         """
-        from sixfold import hosting
+        from sixfold.client import hosting
 
         return hosting.open_client(self._describe_client(bus_url, data_dir))
 
@@ -132,7 +132,7 @@ class App:
         Raises DuplicateFunctionError if another app of this process runs a function of the same name on the bus, and
         UsageError if harnesses are open, but none runs a function of the app.
         """
-        from sixfold import hosting
+        from sixfold.client import hosting
 
         if not self.functions:
             raise errors.UsageError(f"app {self.name}: expected functions to run, found none; use app.client()")
@@ -146,15 +146,15 @@ class App:
         It connects at its first use, so a module can create it at import. Calls with the same arguments return the same
         client. `timeout_s` limits each call. The other arguments are those of `client`.
         """
-        from sixfold import hosting
-        from sixfold.sync_client import SyncClient
+        from sixfold.client import hosting
+        from sixfold.client.sync_client import SyncClient
 
         open_client = functools.partial(hosting.open_client, self._describe_client(bus_url, data_dir))
         client = SyncClient(open_client, timeout_s=timeout_s)
         return self._sync_clients.setdefault((bus_url, data_dir, timeout_s), client)
 
     def _describe_client(self, bus_url: str | None, data_dir: Path | None) -> ClientSpec:
-        from sixfold.hosting import ClientSpec
+        from sixfold.client.hosting import ClientSpec
 
         # Cached, so that a client that connects again keeps its bus after a change of the working directory.
         locate = functools.cache(functools.partial(system_file.locate, data_dir, bus_url))

@@ -131,7 +131,7 @@ class Capability:
     stores: tuple[Store, ...] = ()
     """Its directories, its tables, and its topics that have no retention, each with its bound."""
     garbage: str | None = None
-    """`module:attribute` of `async def find_garbage(collection: sixfold.garbage_collection.Collection) -> Garbage`,
+    """`module:attribute` of `async def find_garbage(collection: sixfold.operations.garbage_collection.Collection) -> Garbage`,
     which says what the capability no longer needs. It changes nothing, and raises an error if it is not sure."""
     formats: tuple[Format, ...] = ()
     """Formats of the data that it stores."""

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 import sixfold_events
-from sixfold import extras, key_by, topic_checks, topics
+from sixfold import extras, topics
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.capability import (
     Capability,
@@ -22,10 +22,12 @@ from sixfold.capability import (
     load_services,
     resolve,
 )
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
-from sixfold.functions import AnyFunction, Function
 from sixfold.services import Service
+from sixfold.topics import checks as topic_checks
 from sixfold_events import Event, is_event_class
 from sixfold_events.event import get_encrypted_fields
 from sixfold_events.type_registry import TypeRegistry

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
-from sixfold import capability, errors, extras, filters
+from sixfold import capability, errors, extras
+from sixfold.declaration import filters
 from sixfold_events import EncryptedValue, Event, Field, models
 from sixfold_events.errors import EventDataError
 from sixfold_events.event import get_encrypted_fields
@@ -27,7 +28,7 @@ from sixfold_events.event import get_encrypted_fields
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-    from sixfold.functions import AnyFunction
+    from sixfold.declaration.functions import AnyFunction
     from sixfold.process import Process
 
 E = TypeVar("E", bound=Event)

@@ -13,8 +13,8 @@ from typing import Any
 import httpx
 
 from sixfold import clock as clocks
-from sixfold import credentials, sigv4
-from sixfold.waits import Wait
+from sixfold.auth import credentials, sigv4
+from sixfold.concurrency.waits import Wait
 
 REGION = "local"
 SERVICE = "sixfold"

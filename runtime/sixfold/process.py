@@ -16,15 +16,15 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar, overload
 
 from sixfold import clock as clocks
-from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, Cleanup, TopicPartition, TopicSpec
 from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
+from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.declaration.topology import Topology
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
-from sixfold.single_flight import SingleFlightLock
 from sixfold.telemetry import tracing
-from sixfold.topology import Topology
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 

@@ -11,8 +11,8 @@ import msgspec
 from sixfold import capability, errors
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
+from sixfold.declaration.functions import AnyFunction
 from sixfold.files import content_store
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold_events import Event, EventDefinitionError, avro, stored_types
 from sixfold_events.stored_types import StoredType

@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Never
 
-from sixfold import errors, handler_types
+from sixfold import errors
 from sixfold.bus import validation
+from sixfold.declaration import handler_types
 from sixfold_events import AnyEvent, is_event_class
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from tests.clients import peers
 from tests.clients.cases import REGION
 from tests.support.pages import Page
 
-from sixfold import credentials
+from sixfold.auth import credentials
 
 
 def extract_session(page: Page) -> str:

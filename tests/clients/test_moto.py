@@ -19,8 +19,9 @@ from tests.clients.conftest import PROGRAMS, run_pytest
 from tests.support.checkout import ROOT
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import capability, credentials
-from sixfold_functions.policy.wildcards import matches
+from sixfold import capability
+from sixfold.auth import credentials
+from sixfold_functions.shared.policy.wildcards import matches
 
 ACCOUNT = "123456789012"
 """The account that moto's tests expect."""

@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 from tests.functions.kms.local_system import System
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.dashboard import tokens
 
 

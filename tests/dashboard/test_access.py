@@ -23,7 +23,8 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support import buses
 from tests.support.waiting import eventually
 
-from sixfold import capability, credentials, errors
+from sixfold import capability, errors
+from sixfold.auth import credentials
 from sixfold.dashboard import blocks, panels, server, tokens
 from sixfold.dashboard.panel import Panel, View
 from sixfold.files import system_file

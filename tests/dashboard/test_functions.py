@@ -20,9 +20,9 @@ from tests.support.waiting import eventually
 from sixfold import Context, Event, PermanentError, Publisher, Tumbling, function
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, Record
 from sixfold.dashboard import panels
-from sixfold.functions import AnyFunction, Function
+from sixfold.declaration.functions import AnyFunction, Function
+from sixfold.declaration.topology import Topology
 from sixfold.process import Process
-from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.event_time import coordinator
 from sixfold_events.type_registry import TypeRegistry

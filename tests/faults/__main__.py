@@ -23,8 +23,8 @@ from tests.faults.broken import MUTATIONS
 from tests.support import brokers
 
 from sixfold import clock as clocks
-from sixfold_functions import debian
 from sixfold_functions.mysql import engine
+from sixfold_functions.shared import debian
 
 INSIDE = "--inside"
 TRACEBACK = b"Traceback (most recent call last)"

@@ -22,7 +22,7 @@ from tests.support.records import read_records
 from sixfold import Context, PermanentError, errors, function
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.kafka import topic_config
-from sixfold.functions import FunctionDefinitionError
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.testing import Harness, UnexpectedDeadLetterError
 from sixfold_events import Event
 from sixfold_functions.kms.capability import capability as kms

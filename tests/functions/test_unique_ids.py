@@ -31,11 +31,11 @@ from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
 import sixfold_functions
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.gateway.aws import account
-from sixfold_functions.aws.operation import LocalOperation
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.capability import capability as pipeline_capability
+from sixfold_functions.shared.aws.operation import LocalOperation
 
 IAM = f"arn:aws:iam::{account.ACCOUNT}"
 ROOT = {"AWS": f"{IAM}:root"}

@@ -10,14 +10,14 @@ import contextlib
 import json
 from collections.abc import Callable, Mapping
 
-from sixfold import sigv4
+from sixfold.auth import sigv4
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam.sts import oidc
 from sixfold_functions.kms import aws_json
 from sixfold_functions.kms.audit import checkpoints, entries, proofs
 from sixfold_functions.kms.crypto import ciphertext as blob
 from sixfold_functions.kms.crypto import encryption_context
-from sixfold_functions.policy import document, trust_policy
+from sixfold_functions.shared.policy import document, trust_policy
 
 NOW_S = 1_790_000_000
 KEY, VERSION = bytes(range(32)), bytes(range(100, 116))

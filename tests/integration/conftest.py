@@ -12,8 +12,8 @@ from tests.support import buses, naming
 
 from sixfold import Event
 from sixfold.bus.base import Bus
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry

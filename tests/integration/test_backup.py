@@ -30,7 +30,7 @@ from sixfold_functions.backup import settings
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms.client import KmsClient
-from sixfold_functions.root_key import root_key, unseal_secrets
+from sixfold_functions.shared.root_key import root_key, unseal_secrets
 from sixfold_functions.volume.client import VolumeClient
 
 OWNER = content_store.Owner("test", "1")

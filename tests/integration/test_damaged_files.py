@@ -19,7 +19,8 @@ from tests.support.tree import ProcessTree
 from tests.support.waiting import CLOCK, eventually
 
 from sixfold import bus as buses
-from sixfold import credentials, errors
+from sixfold import errors
+from sixfold.auth import credentials
 from sixfold.bus import changes, embedded
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.catalog import load_catalog
@@ -29,8 +30,8 @@ from sixfold.supervisor import formats
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.iam import development_issuer
-from sixfold_functions.root_key import checks as root_key_checks
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import checks as root_key_checks
+from sixfold_functions.shared.root_key import root_key
 
 LOG = "bus/log.sqlite"
 LOG_FLIPS = 40

@@ -18,10 +18,10 @@ from tests.support import acl_app, brokers, secured, waiting
 
 from sixfold import function
 from sixfold.bus import Bus, NewRecord, TopicPartition, TopicSpec, open_bus, reader
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
 

@@ -28,7 +28,7 @@ from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold_functions.backup import keys, restore, volumes
 from sixfold_functions.backup.errors import BackupError
-from sixfold_functions.root_key import file_format, root_key
+from sixfold_functions.shared.root_key import file_format, root_key
 
 pytestmark = pytest.mark.kafka
 

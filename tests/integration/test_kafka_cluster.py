@@ -25,7 +25,7 @@ from sixfold.bus.base import Bus, BusError, NewRecord, Offsets, TopicPartition
 from sixfold.bus.kafka import offsets
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry

@@ -23,8 +23,8 @@ from tests.support.waiting import CLOCK, eventually
 from sixfold import Context, Event, Publisher, function
 from sixfold.aws_lambda import lambda_function
 from sixfold.bus import LATEST, Bus, NewRecord, TopicPartition, TopicSpec
+from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.testing import Harness

@@ -17,7 +17,7 @@ from tests.support import brokers, waiting
 
 from sixfold import Context, Event, Publisher, function
 from sixfold.bus import Bus, TopicPartition, TopicSpec, open_bus, reader
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker import dead_letters, runner
 from sixfold_events.type_registry import TypeRegistry

@@ -21,7 +21,7 @@ from sixfold import Context, Event, Publisher, function
 from sixfold.bus.base import Bus, FencedError, NewRecord, TopicPartition
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.functions import AnyFunction, Delivery
+from sixfold.declaration.functions import AnyFunction, Delivery
 
 pytestmark = [pytest.mark.kafka, pytest.mark.integrity]
 

@@ -12,10 +12,10 @@ from tests.runtime.cli.commands import Sixfold, read_until
 from tests.support import secured, waiting
 from tests.support.waiting import eventually_sync
 
-from sixfold import pause
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusRejectedError
 from sixfold.process import Process
+from sixfold.worker import pause
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(240)]

@@ -25,7 +25,7 @@ from sixfold.bus.base import Bus, NewRecord, TopicPartition
 from sixfold.bus.kafka import consumer as consumers
 from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.functions import AnyFunction, Delivery
+from sixfold.declaration.functions import AnyFunction, Delivery
 from sixfold.process import Process
 from sixfold.publisher import create_record
 from sixfold.worker import runner

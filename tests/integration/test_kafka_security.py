@@ -32,9 +32,9 @@ from sixfold import Context, Event, function, topics
 from sixfold.bus import open_bus
 from sixfold.bus.base import BusError, BusRejectedError, BusUnavailableError, NewRecord, TopicPartition
 from sixfold.bus.partitioner import select_partition
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import kafka_acls
 from sixfold.files import system_file
-from sixfold.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold_events.type_registry import TypeRegistry
 

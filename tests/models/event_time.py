@@ -29,11 +29,11 @@ from sixfold import origin, publisher
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError, NewRecord, TopicSpec
 from sixfold.clock import BootTime
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.testing.faults import InjectedCrashError
-from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.settings import WorkerSettings
 

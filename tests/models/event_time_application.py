@@ -12,9 +12,10 @@ from typing import Any
 from tests.models import event_time_history as history
 from tests.models.event_time_history import Call, Kind, Options, Outcome, Payload
 
-from sixfold import ALL, Context, Event, TemporaryError, Tumbling, function, key_by, origin
+from sixfold import ALL, Context, Event, TemporaryError, Tumbling, function, origin
 from sixfold.bus.base import NewRecord
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
 from sixfold_events.type_registry import TypeRegistry
 
 TOPICS = ("sales", "cleaned", "rates", "regional", "reminders", "totals", "grand")

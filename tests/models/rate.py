@@ -20,9 +20,10 @@ from unittest import mock
 
 from tests.support.wrapped import WrappedBus
 
-from sixfold import Context, Event, function, publisher, rates
+from sixfold import Context, Event, function, publisher
 from sixfold import clock as clocks
 from sixfold.bus import Bus, BusUnavailableError, NewRecord, Position, TopicSpec
+from sixfold.declaration import rates
 from sixfold.process import Process
 from sixfold.testing import simulation
 from sixfold.worker import rate_schedule, runner

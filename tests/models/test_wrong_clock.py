@@ -27,7 +27,7 @@ from sixfold.bus import Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.cli import doctor
 from sixfold.clock_guard import ClockGuard
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
@@ -43,7 +43,7 @@ from sixfold_functions.iam import topics as iam_topics
 from sixfold_functions.iam.sts.service import TokenReplayCache
 from sixfold_functions.kms import engine as engines
 from sixfold_functions.kms import key_store, signed_requests
-from sixfold_functions.root_key.vault import Vault
+from sixfold_functions.shared.root_key.vault import Vault
 
 HOUR_S = 3600
 DAY_S = 24 * HOUR_S

@@ -20,7 +20,7 @@ from tests.models.worker_mutations import MUTATIONS as MUTATIONS
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function, publisher
 from sixfold.bus import NewRecord, Record, TopicSpec, binding
 from sixfold.bus.partitioner import select_partition
-from sixfold.functions import AnyFunction, Delivery, Ordering
+from sixfold.declaration.functions import AnyFunction, Delivery, Ordering
 from sixfold.state import timers
 from sixfold.testing import LIMITS, Faults, Harness, faults
 from sixfold.worker.runner import FunctionRunner

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from tests.project.test_structure import ROOT
 
-from sixfold import stores
 from sixfold.bus import TopicSpec
 from sixfold.catalog import load_catalog
+from sixfold.operations import stores
 from sixfold_functions.mysql import topics as mysql_topics
 from sixfold_functions.mysql.rows import progress
 from sixfold_functions.volume import topics as volume_topics

@@ -44,7 +44,7 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
             importer, target = module.split(".")[1:2], imported.split(".")[1:]
             if target[1:] == ["client"] and importer != target[:1]:
                 called[importer[0]].add(target[0])
-    del called["aws"]  # shared code, not a capability
+    del called["shared"]  # not a capability
     called["pipeline"].remove("deploy")  # it only reads topics of `deploy`, and builds work without agents
     called["pipeline"].remove("serverless")  # only the action that releases needs it, and says so if it is missing
     declared = {
@@ -75,7 +75,7 @@ def test_no_command_writes_a_catalog() -> None:
         # Evaluates a policy: the decision, trust policies, key policies, a detail of the simulation, and a rename.
         (
             r"\bevaluate\(\s*\[",
-            "iam/api/policies iam/authorization iam/sts/assume_role kms/authorization kms/operations/keys policy/denies",
+            "iam/api/policies iam/authorization iam/sts/assume_role kms/authorization kms/operations/keys shared/policy/denies",
         ),
         # Calls `authorize` directly. Each of these audits its denials. All other code uses `ApiCall`.
         (
@@ -129,7 +129,7 @@ PLATFORM_EXCEPTIONS = {
         "socket.SOCK_SEQPACKET",
     },
     # Paths inside a sandbox, in the arguments of bubblewrap and of the shell.
-    "functions/sixfold_functions/sandbox.py": {"/proc"},
+    "functions/sixfold_functions/shared/sandbox.py": {"/proc"},
     "functions/sixfold_functions/pipeline/build/shell.py": {"/proc"},
 }
 

@@ -43,9 +43,9 @@ from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline import client as pipeline_client
 from sixfold_functions.pipeline import model as pipeline_model
 from sixfold_functions.pipeline.capability import capability as pipeline
-from sixfold_functions.root_key import root_key
-from sixfold_functions.root_key.seals.seal import UnsealSecret
-from sixfold_functions.root_key.vault import Vault
+from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
+from sixfold_functions.shared.root_key.vault import Vault
 
 GIT = (iam, git)
 DEPLOY = (iam, deploy)

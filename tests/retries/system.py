@@ -22,8 +22,9 @@ from tests.support.records import read_all
 from tests.support.system import run_system
 from tests.support.waiting import eventually
 
-from sixfold import credentials, key_by, sigv4
+from sixfold.auth import credentials, sigv4
 from sixfold.capability import Capability
+from sixfold.declaration import key_by
 from sixfold.gateway.aws import account, service
 from sixfold.process import Process
 from sixfold.testing import simulation

@@ -14,7 +14,7 @@ from sixfold import Batch, BatchContext, Context, Event, PermanentError, Tempora
 from sixfold.bus import Bus, NewRecord, TopicSpec
 from sixfold.bus.base import Header
 from sixfold.clock import Clock, SystemClock
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.testing import LIMITS, Harness, simulation
 from sixfold.worker import runner

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from sixfold.backoff import EQUAL_JITTER, FULL_JITTER, Backoff
 from sixfold.clock import BootTime
+from sixfold.concurrency.backoff import EQUAL_JITTER, FULL_JITTER, Backoff
 from sixfold.process import Process, run_with_restarts
 from sixfold_events.type_registry import TypeRegistry
 

@@ -18,8 +18,8 @@ from tests.runtime.sample_events import Bill
 
 from sixfold import Context, Event, Tumbling, function
 from sixfold.bus.base import GroupConflictError, NewRecord, TopicPartition, TopicSpec
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.errors import DeclarationError
-from sixfold.functions import AnyFunction, FunctionDefinitionError
 from sixfold.row_codec import RowTypeError
 from sixfold.state import row_types
 from sixfold.testing import Faults, Harness

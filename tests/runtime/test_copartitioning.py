@@ -15,16 +15,16 @@ from tests.runtime.sample_events import Bill, Order, Payment, batched, create_re
 from tests.support.pages import ROOT, Page
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, Retry, function, topic_plan, topics
+from sixfold import Context, Event, Retry, function, topics, user_code
 from sixfold.bus import TopicSpec
 from sixfold.bus.base import Cleanup
 from sixfold.bus.partitioner import select_partition
 from sixfold.catalog import Catalog
-from sixfold.cli import user_code
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import Tumbling
 from sixfold.errors import DeclarationError
-from sixfold.functions import AnyFunction
 from sixfold.testing import Harness
-from sixfold.window_specs import Tumbling
+from sixfold.topics import plan as topic_plan
 
 
 def topic_pair(orders: int, payments: int) -> list[TopicSpec]:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from tests.support.waiting import deliver
 
+from sixfold import user_code
 from sixfold.bus import NewRecord
-from sixfold.cli import user_code
-from sixfold.request_reply import Client, RequestFailedError
+from sixfold.client.async_client import Client, RequestFailedError
 from sixfold.testing import Harness
 from sixfold_events.types.system import RequestFailed
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from sixfold.filters import PatternError, compile_pattern
+from sixfold.declaration.filters import PatternError, compile_pattern
 
 ROWS: list[tuple[dict[str, Any], list[Any], list[Any]]] = [
     # pattern of field "f"; values of it that match; values that do not (... is a field that is not there)

@@ -16,13 +16,14 @@ from tests.runtime.test_pause import BOTH_BUSES, SETTINGS
 from tests.support import buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms
 
-from sixfold import Context, Event, Retry, errors, function, grow
+from sixfold import Context, Event, Retry, errors, function
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.bus.partitioner import select_partition
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
+from sixfold.operations import grow
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_events.type_registry import TypeRegistry

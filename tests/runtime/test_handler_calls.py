@@ -28,10 +28,10 @@ from sixfold import (
     Tumbling,
     function,
 )
-from sixfold.context import UndeclaredEmitError
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, Hook
 from sixfold.devtools.invoke import invoke
-from sixfold.functions import AnyFunction, FunctionDefinitionError, Hook
-from sixfold.sync_context import AttemptEndedError
+from sixfold.invocation.context import UndeclaredEmitError
+from sixfold.invocation.sync_context import AttemptEndedError
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import HookError, ResultError
 

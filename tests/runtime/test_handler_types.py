@@ -9,7 +9,7 @@ import pytest
 
 import sixfold
 from sixfold import Event
-from sixfold.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold_events.types.system import ScheduleFired
 
 

@@ -19,11 +19,11 @@ from tests.support.wrapped import WrappedBus
 from sixfold import Batch, Context, Event, Retry, TemporaryError, function
 from sixfold.bus import Bus, BusUnavailableError, NewRecord, TopicSpec
 from sixfold.bus.reader import TopicView
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import Tumbling
 from sixfold.errors import DeclarationError, UsageError
-from sixfold.functions import AnyFunction
 from sixfold.testing import Faults, Harness, UnexpectedDeadLetterError
 from sixfold.testing.harness import ManualClock
-from sixfold.window_specs import Tumbling
 
 
 class Copied(Event, topic="shop.copies", key="number"):

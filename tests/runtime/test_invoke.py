@@ -19,12 +19,12 @@ from tests.support.waiting import deliver, eventually
 from sixfold import App, Batch, BatchContext, Context, Event, Field, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import reader
 from sixfold.bus.base import BusUnavailableError, Consumer, Record
+from sixfold.client.async_client import Client, RequestFailedError, RequestTimeoutError
 from sixfold.clock import SystemClock
-from sixfold.context import UndeclaredEmitError
 from sixfold.devtools.invoke import invoke, invoke_from
 from sixfold.errors import UsageError
+from sixfold.invocation.context import UndeclaredEmitError
 from sixfold.process import Process
-from sixfold.request_reply import Client, RequestFailedError, RequestTimeoutError
 from sixfold.testing import Harness
 from sixfold_events import avro
 from sixfold_events.cloudevents import parse_attributes
@@ -276,7 +276,7 @@ async def test_a_reply_that_is_stored_while_the_client_reconnects_is_read(monkey
         yield []
         raise BusUnavailableError("the connection is lost")
 
-    monkeypatch.setattr("sixfold.request_reply.RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr("sixfold.client.async_client.RETRY_DELAY_S", 0.0)
     async with Harness(double, events=[RequestFailed]) as harness:
         monkeypatch.setattr(reader, "follow", fail_once)
         async with create_client(harness) as client:

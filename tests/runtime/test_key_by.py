@@ -13,30 +13,19 @@ from tests.support.buses import BusLocation
 from tests.support.naming import Names
 from tests.support.pages import ROOT, Page
 
-from sixfold import (
-    ALL,
-    Context,
-    Event,
-    Field,
-    PermanentError,
-    Publisher,
-    Tombstone,
-    function,
-    key_by,
-    topic_plan,
-    topics,
-)
+from sixfold import ALL, Context, Event, Field, PermanentError, Publisher, Tombstone, function, topics, user_code
 from sixfold.bus import binding, open_bus
 from sixfold.bus.base import NewRecord, TopicSpec
 from sixfold.bus.partitioner import select_partition
-from sixfold.cli import user_code
+from sixfold.client.async_client import Client, RequestFailedError
 from sixfold.clock import SystemClock
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi, invoke, kafka_acls
-from sixfold.functions import AnyFunction, FunctionDefinitionError
-from sixfold.request_reply import Client, RequestFailedError
 from sixfold.state import queries
 from sixfold.testing import Faults, Harness
-from sixfold.topology import Topology
+from sixfold.topics import plan as topic_plan
 from sixfold.worker.dead_letters import DeadLetters
 from sixfold_events.event import get_key
 from sixfold_events.types.system import RequestFailed

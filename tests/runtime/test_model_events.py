@@ -12,8 +12,8 @@ from pydantic import BaseModel
 
 from sixfold import Batch, BatchContext, ClosedWindow, Context, Event, Field, Tombstone, Tumbling, event_type, function
 from sixfold.bus import NewRecord
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.devtools.invoke import invoke
-from sixfold.functions import FunctionDefinitionError
 from sixfold.testing import Harness
 from sixfold.worker.handler_call import ResultError
 from sixfold_events import EventDefinitionError

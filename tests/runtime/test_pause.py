@@ -15,15 +15,16 @@ import pytest
 from tests.support import brokers, buses, naming, wrapped
 from tests.support.waiting import CLOCK, eventually, wait_for_next_ms, wait_until_equal
 
-from sixfold import Context, Event, Tumbling, errors, function, pause, rewind
+from sixfold import Context, Event, Tumbling, errors, function
 from sixfold.bus.base import Bus, NewRecord, Offsets, TopicPartition, TopicSpec
-from sixfold.functions import TIMERS_TABLE, AnyFunction
+from sixfold.declaration.functions import TIMERS_TABLE, AnyFunction
+from sixfold.operations import rewind
+from sixfold.operations.rewind import PartitionOffsets, Request
 from sixfold.process import Process
 from sixfold.publisher import create_record
-from sixfold.rewind import PartitionOffsets, Request
 from sixfold.state import timers
 from sixfold.testing import LIMITS
-from sixfold.worker import runner
+from sixfold.worker import pause, runner
 from sixfold_events.type_registry import TypeRegistry
 
 pytestmark = pytest.mark.integrity

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from sixfold.pending_replies import PendingReplies
+from sixfold.concurrency.pending_replies import PendingReplies
 
 
 async def test_a_request_gets_its_first_reply_only() -> None:

@@ -23,7 +23,8 @@ from tests.support import leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold import bus, credentials, platform
+from sixfold import bus, platform
+from sixfold.auth import credentials
 from sixfold.bus import embedded
 from sixfold.bus.base import BusError
 from sixfold.files import system_file
@@ -159,7 +160,7 @@ from sixfold import platform
 from sixfold_functions.deploy.agent import state_directory
 from sixfold_functions.mysql import engine
 from sixfold_functions.pipeline.build import isolation
-from sixfold_functions.root_key import unseal_secrets
+from sixfold_functions.shared.root_key import unseal_secrets
 
 here = Path()
 for start in (

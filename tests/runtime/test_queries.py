@@ -14,7 +14,7 @@ from sixfold import App, Context, Event, Hopping, Sliding, Tumbling, errors, fun
 from sixfold import clock as clocks
 from sixfold.bus import UnknownTopicError
 from sixfold.bus.partitioner import select_partition
-from sixfold.request_reply import Client
+from sixfold.client.async_client import Client
 from sixfold.state import queries
 from sixfold.state.windows import OpenWindow
 from sixfold.testing import Harness, ManualClock

@@ -16,12 +16,13 @@ from typing import Any
 import pytest
 from tests.support.waiting import deliver
 
-from sixfold import App, Context, Event, SyncContext, function, resources
+from sixfold import App, Context, Event, SyncContext, function
 from sixfold.aws_lambda import invoke as lambda_invoke
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, Opener
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction, FunctionDefinitionError, Opener
+from sixfold.invocation import resources
+from sixfold.invocation.resources import ResourceError, UndeclaredResourceError
 from sixfold.process import Process
-from sixfold.resources import ResourceError, UndeclaredResourceError
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS
 from sixfold.worker.runner import run_functions

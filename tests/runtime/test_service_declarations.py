@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-from sixfold import Context, Event, Run, function, service, workflow
+from sixfold import Context, Event, Run, function, service, user_code, workflow
 from sixfold.capability import Capability, CapabilityError
 from sixfold.catalog import Catalog
-from sixfold.cli import user_code
 from sixfold.services import ServiceDefinitionError
 
 

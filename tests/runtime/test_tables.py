@@ -19,8 +19,8 @@ from tests.runtime.sample_events import StoredRows
 from tests.support.examples import seeds
 
 from sixfold import Batch, BatchContext, Context, Event, function, publisher
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
-from sixfold.functions import FunctionDefinitionError
 from sixfold.row_codec import RowTypeError, RowValueError, get_codec
 from sixfold.state import expiry, rows
 from sixfold.state.row_cache import Tables

@@ -7,8 +7,8 @@ import random
 from collections.abc import Iterator
 
 from sixfold import ALL, Context, Event, function
-from sixfold.functions import AnyFunction, Function
-from sixfold.topology import Topology
+from sixfold.declaration.functions import AnyFunction, Function
+from sixfold.declaration.topology import Topology
 
 
 class Opened(Event, topic="graph.accounts"):

@@ -21,7 +21,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver
 
 from sixfold import Context, Publisher, function
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.telemetry import tracing
 from sixfold.testing import Harness
 from sixfold_events import cloudevents

@@ -16,14 +16,14 @@ from tests.runtime.sample_events import Bill, Order, StoredRows
 
 from sixfold import ClosedWindow, Context, Event, Hopping, LateEventError, Session, Sliding, Tumbling, function
 from sixfold.bus import TopicSpec
+from sixfold.declaration.functions import FunctionDefinitionError
+from sixfold.declaration.window_specs import WindowError
 from sixfold.errors import DeclarationError
-from sixfold.functions import FunctionDefinitionError
 from sixfold.row_codec import RowValueError
 from sixfold.state import windows
 from sixfold.state.table import RowKeyError, Table
 from sixfold.state.windows import InvalidTimeError, OpenWindow, Spec, Window
 from sixfold.testing import Harness, ManualClock
-from sixfold.window_specs import WindowError
 
 NOW_MS = 1_700_000_000_000
 LATE = "late"

@@ -14,13 +14,13 @@ from tests.support import buses, naming
 from tests.support.records import create_topic, publish_numbers, read_values
 from tests.support.workflow_driver import Order
 
-from sixfold import PermanentError, Retry, Run, pause, step, workflow
+from sixfold import PermanentError, Retry, Run, step, workflow
 from sixfold.bus.base import Bus, NewRecord, Record, TopicPartition
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
 from sixfold.telemetry.metrics import STUCK_RUNS
 from sixfold.testing import Harness, simulation
-from sixfold.worker import runner
+from sixfold.worker import pause, runner
 from sixfold.worker.dead_letters import MISSING, create_placeholder, to_dead_letter
 from sixfold.worker.settings import WorkerSettings
 from sixfold.workflows.functions import list_functions

@@ -23,11 +23,11 @@ from sixfold.bus import NewRecord, TopicSpec
 from sixfold.cli.functions import read_latest_reports
 from sixfold.gateway.function_status import summarize_reports
 from sixfold.worker import dead_letters, runner
-from sixfold_functions import sandbox
 from sixfold_functions.serverless import handlers
 from sixfold_functions.serverless.catalog import APPLICATIONS, STORE
 from sixfold_functions.serverless.isolation.launch import DATA, LAUNCHES
 from sixfold_functions.serverless.model import Declaration
+from sixfold_functions.shared import sandbox
 
 pytestmark = pytest.mark.slow
 ORDERS = {"FunctionName": "orders"}

@@ -11,16 +11,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from sixfold import Context, Event, Retry, Run, Tumbling, function, released, rewind, workflow
+from sixfold import Context, Event, Retry, Run, Tumbling, function, released, workflow
 from sixfold.bus import TopicPartition, open_bus
 from sixfold.bus.base import Offsets
 from sixfold.catalog import load_catalog
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction
+from sixfold.operations import rewind
 from sixfold.process import Process
 from sixfold.release import stored_functions
 from sixfold.release.checks.protocol import Manifest
-from sixfold.topology import Topology
 from sixfold.workflows.functions import list_functions
 from sixfold_events import stored_types
 from sixfold_events.type_registry import TypeRegistry

@@ -24,7 +24,7 @@ from tests.serverless.systems import Project
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway_client import Signature
 from sixfold_functions.serverless import client

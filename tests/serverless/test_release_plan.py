@@ -10,7 +10,6 @@ import pytest
 from tests.runtime.cli.commands import Sixfold
 
 from sixfold.errors import UsageError
-from sixfold_functions.catalog import Change
 from sixfold_functions.pipeline import definition
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, STORE, VERSIONS, Catalog
@@ -28,6 +27,7 @@ from sixfold_functions.serverless.model import (
     WorkerStatus,
 )
 from sixfold_functions.serverless.release import env_file, plan, readiness, summary
+from sixfold_functions.shared.catalog import Change
 
 DRAFT = Version(
     id="v",

@@ -14,12 +14,12 @@ from sixfold.bus import open_bus
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.serverless import ServerlessCatalogChanged
-from sixfold_functions.catalog import Change
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.catalog import RELEASES, STORE
 from sixfold_functions.serverless.model import LIVE, Canary, Release, ReleaseState
 from sixfold_functions.serverless.release import steps
 from sixfold_functions.serverless.release.plan import Plan
+from sixfold_functions.shared.catalog import Change
 
 
 class CrashError(Exception):

@@ -13,7 +13,7 @@ import pytest
 from tests.support.examples import seeds
 
 from sixfold import Batch, Breaker, Context, Event, Retry, Run, TemporaryError, function, workflow
-from sixfold.functions import AnyFunction, FunctionDefinitionError, Workers
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError, Workers
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.testing import simulation

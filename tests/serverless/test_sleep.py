@@ -19,18 +19,19 @@ import msgspec
 import pytest
 from tests.support.waiting import eventually
 
-from sixfold import Context, Event, Retry, Run, TemporaryError, Tumbling, function, key_by, pause, step, workflow
+from sixfold import Context, Event, Retry, Run, TemporaryError, Tumbling, function, step, workflow
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, TopicSpec
 from sixfold.catalog import load_catalog
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.state import rows, timer_store
 from sixfold.testing import simulation
-from sixfold.topology import Topology
-from sixfold.worker import runner, settings
+from sixfold.worker import pause, runner, settings
 from sixfold.worker.load import Load
 from sixfold.worker.load_monitor import report_load
 from sixfold.workflows.functions import list_functions

@@ -26,7 +26,7 @@ from sixfold import (
     workflow,
 )
 from sixfold.bus import TopicPartition, reader
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.workflows.functions import build_functions
 
 

@@ -19,15 +19,18 @@ from starlette.types import ASGIApp
 from tests.support import servers
 from tests.support.waiting import eventually
 
-from sixfold import Batch, credentials, key_by
+from sixfold import Batch
 from sixfold import clock as clocks
+from sixfold.auth import credentials
 from sixfold.bus import embedded
 from sixfold.bus.base import Bus, TopicSpec
 from sixfold.bus.embedded.bus import EmbeddedBus
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog, load_functions
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.files import private_files
-from sixfold.functions import AnyFunction
 from sixfold.gateway import server
 from sixfold.gateway.app import create_app
 from sixfold.process import Process
@@ -35,7 +38,6 @@ from sixfold.schema_registry.resolver import open_schemas
 from sixfold.supervisor import entrypoint, listener
 from sixfold.testing import simulation
 from sixfold.tls import settings as tls_settings
-from sixfold.topology import Topology
 from sixfold.worker import runner
 
 BATCH_WINDOW_S = 0.2

@@ -13,7 +13,7 @@ import httpx
 from examples.demo.context import ROOT, Demo, SkipError
 from examples.demo.system import CLOCK, StepError, deadline
 
-from sixfold_functions import sandbox
+from sixfold_functions.shared import sandbox
 
 SERVICE = Path("examples") / "05-web-service"
 INSTANCES = ("i-1", "i-2", "i-3")

@@ -12,7 +12,7 @@ from examples.demo.system import deadline, short_path
 
 from sixfold import platform
 from sixfold.supervisor import control
-from sixfold_functions import sandbox
+from sixfold_functions.shared import sandbox
 
 _NEEDS_LINUX = "the services need Linux; use a container or a virtual machine (docs/operations/install.md)"
 

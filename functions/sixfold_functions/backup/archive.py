@@ -34,7 +34,7 @@ from sixfold.bus import changes
 from sixfold.files import object_store
 from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
 from sixfold_functions.backup.errors import BackupError, DamagedError
-from sixfold_functions.root_key.file_format import KeySet
+from sixfold_functions.shared.root_key.file_format import KeySet
 
 IDLE_MS = 4000
 """Interval of restore points while nothing changes."""

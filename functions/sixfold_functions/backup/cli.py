@@ -17,15 +17,15 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_functions.backup import settings
 from sixfold_functions.backup.errors import BackupError, OtherWriterError
 
 if TYPE_CHECKING:
     from sixfold_functions.backup.restore import Backup, RestoreResult, VerificationReport
-    from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret
+    from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 
 app = typer.Typer(
     help="Back up the whole system continuously. `sixfold restore` brings it back.",
@@ -109,7 +109,7 @@ async def _start(data_dir: Path, url: str, retention_days: int | None) -> Backup
 def _check_location(data_dir: Path, url: str, *, is_new: bool) -> None:
     """Raises SixfoldError if this system cannot back up to `url`."""
     from sixfold_functions.backup import archive, journal, recorder
-    from sixfold_functions.root_key import root_key
+    from sixfold_functions.shared.root_key import root_key
 
     parts = urllib.parse.urlsplit(url)
     is_inside = Path(urllib.parse.unquote(parts.path)).resolve().is_relative_to(data_dir.resolve())
@@ -281,7 +281,7 @@ async def _restore(
     ctx: typer.Context, url: str, to: str | None, secrets: _Secrets, *, keeps_topics: bool
 ) -> RestoreResult:
     from sixfold_functions.backup import restore as restores
-    from sixfold_functions.root_key import root_key, unseal_secrets
+    from sixfold_functions.shared.root_key import root_key, unseal_secrets
 
     data_dir, at_ms = secrets.data_dir, None if to is None else clocks.parse_ms(to)
     restores.check_empty(data_dir)
@@ -308,7 +308,7 @@ async def _restore(
 
 def _open(url: str, secrets: _Secrets) -> Backup:
     from sixfold_functions.backup import restore as restores
-    from sixfold_functions.root_key import vault
+    from sixfold_functions.shared.root_key import vault
 
     vault.harden()
     return restores.open_backup(object_store.open_store(url).url, secrets.get_secret)
@@ -326,8 +326,8 @@ class _Secrets:
     pin_file: Path | None
 
     def get_secret(self, seal: Seal) -> UnsealSecret:
-        from sixfold_functions.root_key import root_key
-        from sixfold_functions.root_key.seals.seal import UnsealSecret
+        from sixfold_functions.shared.root_key import root_key
+        from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 
         if self.passphrase_file or self.pin_file:
             return UnsealSecret(

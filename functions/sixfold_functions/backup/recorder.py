@@ -22,9 +22,9 @@ from sixfold_functions.backup import archive, journal, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk
 from sixfold_functions.backup.errors import BackupError
 from sixfold_functions.backup.scanner import Scanner, Stamp
-from sixfold_functions.root_key import file_format, root_key
-from sixfold_functions.root_key.seals.key_file import KeyFileSeal
-from sixfold_functions.root_key.vault import Vault
+from sixfold_functions.shared.root_key import file_format, root_key
+from sixfold_functions.shared.root_key.seals.key_file import KeyFileSeal
+from sixfold_functions.shared.root_key.vault import Vault
 
 PACK_BYTES = 4 * 1024 * 1024
 _CHANGE_BYTES = 100

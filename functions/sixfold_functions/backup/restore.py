@@ -23,8 +23,8 @@ from sixfold_functions.backup import archive, keys, settings, volumes
 from sixfold_functions.backup.archive import Archive, BusPage, Change, Chunk, Directory, Removal, RestorePoint
 from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.backup.recorder import check_seal
-from sixfold_functions.root_key import file_format, root_key
-from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret
+from sixfold_functions.shared.root_key import file_format, root_key
+from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 from sixfold_functions.volume import client as volume_client
 
 SILENCE_MS = 10_000

@@ -32,9 +32,9 @@ capability = Capability(
     topics="sixfold_functions.deploy.topics:TOPICS",
     garbage="sixfold_functions.deploy.retention:find_garbage",
     routes="sixfold_functions.deploy.routes:routes",
-    panels=("sixfold_functions.deploy.api.panels:panel",),
+    panels=("sixfold_functions.deploy.panels:panel",),
     commands="sixfold_functions.deploy.cli.main:app",
-    security_warning="sixfold_functions.sandbox:get_hooks_warning",
+    security_warning="sixfold_functions.shared.sandbox:get_hooks_warning",
     state_files=(
         "sixfold_functions.deploy.agent.state_directory:HANDLED",
         "sixfold_functions.deploy.agent.state_directory:JOURNAL",

@@ -13,8 +13,6 @@ from sixfold.gateway.aws import account
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.deploy import DeployCatalogChanged
 from sixfold_events.unique_ids import NO_INSTANCE, InstanceId
-from sixfold_functions.catalog import Change as Change
-from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.deploy.entries import (
     ROLLBACK_EVENTS,
     Alarm,
@@ -31,6 +29,8 @@ from sixfold_functions.deploy.entries import (
     Upload,
 )
 from sixfold_functions.deploy.traffic.settings import Balancer
+from sixfold_functions.shared.catalog import Change as Change
+from sixfold_functions.shared.catalog import Entries, Kind, Store
 
 NAME = re.compile(r"[A-Za-z0-9+=,.@_-]{1,100}")
 """Valid names of applications, groups and fleets."""

@@ -11,12 +11,12 @@ from typing import TypeVar
 
 import msgspec
 
-from sixfold.backoff import Backoff
 from sixfold.bus import EARLIEST, Record, Start, TopicPartition, reader
+from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.waits import Wait
 from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.types.deploy import (
     AgentSeen,

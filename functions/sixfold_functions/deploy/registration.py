@@ -12,8 +12,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from sixfold import credentials
-from sixfold.credentials import Principal
+from sixfold.auth import credentials
+from sixfold.auth.credentials import Principal
 from sixfold.process import Process
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.entries import ADDRESS_TAG, Instance

@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterator, Sequence
 
 from sixfold.files.content_store import Claim, Owner
-from sixfold.garbage_collection import Collection, Garbage
+from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_events import Tombstone
 from sixfold_events.types.deploy import DeployCatalogChanged, DeploymentChanged
 from sixfold_functions.deploy import catalog, client, model, owners, settings

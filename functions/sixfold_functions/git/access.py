@@ -25,7 +25,7 @@ from starlette.types import Scope
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import Permission
 from sixfold.gateway.routes import POLICY_KINDS, Signer

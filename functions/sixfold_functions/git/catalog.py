@@ -13,7 +13,6 @@ from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.git import GitCatalogChanged
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.catalog import Change, Entries, Kind, Store
 from sixfold_functions.git.review.entries import (
     COMMENTS,
     COUNTERS,
@@ -29,6 +28,7 @@ from sixfold_functions.git.review.entries import (
 )
 from sixfold_functions.git.storage.errors import GitError
 from sixfold_functions.git.storage.repositories import GitRepositories
+from sixfold_functions.shared.catalog import Change, Entries, Kind, Store
 
 _Owned = TypeVar("_Owned", PullRequest, PullRequestEvent, Comment)
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from sixfold.capability import Problem
+from sixfold.concurrency.waits import Wait
 from sixfold.files.state_file import DamagedFileError
-from sixfold.waits import Wait
 from sixfold_functions.git import push_events, reflog
 from sixfold_functions.git.storage import command, repositories
 

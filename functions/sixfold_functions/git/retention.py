@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from sixfold.files.content_store import Owner
-from sixfold.garbage_collection import Collection, Garbage
+from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_functions.git.storage import lfs
 from sixfold_functions.git.storage.repositories import GitRepositories
 

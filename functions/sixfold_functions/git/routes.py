@@ -16,7 +16,6 @@ from starlette.responses import JSONResponse, Response
 from sixfold import errors
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.permissions import NoPermission
-from sixfold_functions.aws import frame
 from sixfold_functions.git import client
 from sixfold_functions.git.access import KINDS, GitPasswords
 from sixfold_functions.git.api.service import CODECOMMIT
@@ -30,6 +29,7 @@ from sixfold_functions.git.transport.service import GitService
 from sixfold_functions.git.transport.smart_http import SmartHttp
 from sixfold_functions.git.transport.ssh_access import LfsTokens
 from sixfold_functions.git.transport.ssh_listener import SshListener
+from sixfold_functions.shared.aws import frame
 
 BODY_BYTES_MAX = 64 * 1024
 PREFIXES = ("/git/{repository}", "/v1/repos/{repository}")

@@ -20,8 +20,8 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.auth.credentials import Principal
 from sixfold.bus.base import BusError
-from sixfold.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -33,9 +33,9 @@ from sixfold_functions.iam.authorization import Caller, format_session_arn
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.sessions import ROOT
-from sixfold_functions.policy import condition_keys
-from sixfold_functions.policy.arns import REGIONAL_SERVICES
-from sixfold_functions.policy.document import Verdict
+from sixfold_functions.shared.policy import condition_keys
+from sixfold_functions.shared.policy.arns import REGIONAL_SERVICES
+from sixfold_functions.shared.policy.document import Verdict
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -29,8 +29,8 @@ from sixfold_functions.iam.directory import (
     format_user_arn,
 )
 from sixfold_functions.iam.sts import sessions
-from sixfold_functions.policy import condition_keys, document
-from sixfold_functions.policy.conditions import Context
+from sixfold_functions.shared.policy import condition_keys, document
+from sixfold_functions.shared.policy.conditions import Context
 
 _TYPES = {
     sessions.ROOT: "Account",

@@ -15,18 +15,18 @@ capability = Capability(
         Store("topic", "iam.directory", "one record for each user, role, group, policy and key"),
     ),
     routes="sixfold_functions.iam.routes:routes",
-    checks={"root-key": "sixfold_functions.root_key.checks:problems"},
+    checks={"root-key": "sixfold_functions.shared.root_key.checks:problems"},
     formats=(
         Format(
             name="root_key",
             summary="The root key file",
             version=1,
-            probe="sixfold_functions.root_key.checks:versions",
+            probe="sixfold_functions.shared.root_key.checks:versions",
             path="kms/root",
         ),
     ),
     in_every_zone=True,
-    panels=("sixfold_functions.iam.api.panels:panel",),
+    panels=("sixfold_functions.iam.panels:panel",),
     command_groups={
         "identity": ("sixfold_functions.iam.cli.issuers:app", "Create web identity tokens for tests."),
         "issuer": ("sixfold_functions.iam.cli.issuers:issuer_app", "Manage issuers of web identity tokens."),
@@ -35,6 +35,6 @@ capability = Capability(
     },
     state_files=(
         "sixfold_functions.iam.development_issuer:KEY_FILE",
-        "sixfold_functions.root_key.replication:ZONE_STATE",
+        "sixfold_functions.shared.root_key.replication:ZONE_STATE",
     ),
 )

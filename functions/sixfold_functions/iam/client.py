@@ -71,7 +71,7 @@ from sixfold_functions.iam.sts.sessions import (
     open_token,
 )
 from sixfold_functions.iam.unique_ids import get_principal_id, get_session_id
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.shared.policy import trust_policy
 
 if TYPE_CHECKING:
     import httpx

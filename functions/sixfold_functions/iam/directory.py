@@ -28,7 +28,7 @@ from sixfold_events.types.iam import (
 )
 from sixfold_functions.iam import aws_policies
 from sixfold_functions.iam.sts import oidc
-from sixfold_functions.policy import document, trust_policy
+from sixfold_functions.shared.policy import document, trust_policy
 
 ACCOUNT = account.ACCOUNT
 """Number of the only account, to which everything belongs."""

@@ -15,11 +15,11 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, Directory, InvalidEntryError
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.assume_role import parse_role_name
-from sixfold_functions.policy import condition_keys, trust_policy
-from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.conditions import Context
-from sixfold_functions.policy.document import Principal, Request
-from sixfold_functions.policy.explain import Finding
+from sixfold_functions.shared.policy import condition_keys, trust_policy
+from sixfold_functions.shared.policy import explain as policy_explain
+from sixfold_functions.shared.policy.conditions import Context
+from sixfold_functions.shared.policy.document import Principal, Request
+from sixfold_functions.shared.policy.explain import Finding
 
 
 class Explanation(NamedTuple):

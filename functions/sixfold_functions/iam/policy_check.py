@@ -10,8 +10,8 @@ import functools
 from collections.abc import Iterator
 
 from sixfold_functions.iam.directory import ACCOUNT, Directory, Group, Role, User
-from sixfold_functions.policy import arns, condition_keys, conditions, document
-from sixfold_functions.policy.wildcards import matches
+from sixfold_functions.shared.policy import arns, condition_keys, conditions, document
+from sixfold_functions.shared.policy.wildcards import matches
 
 SERVICES = ("cloudwatch", "codecommit", "codedeploy", "codepipeline", "iam", "kms", "lambda", "sts")
 _ACTIONS_WITHOUT_OPERATION = (

@@ -24,8 +24,8 @@ from sixfold_events.unique_ids import PipelineId
 from sixfold_functions.iam import admin, authorization
 from sixfold_functions.iam.directory import ACCOUNT, Directory, Role, User
 from sixfold_functions.iam.sts import sessions
-from sixfold_functions.policy import condition_keys, denies, document, trust_policy
-from sixfold_functions.policy.conditions import Context
+from sixfold_functions.shared.policy import condition_keys, denies, document, trust_policy
+from sixfold_functions.shared.policy.conditions import Context
 
 _VARIABLE_HINT = ". If the Deny has a variable such as ${aws:username}, add a copy with the old value in its place"
 

@@ -32,7 +32,7 @@ from sixfold_functions.iam.authentication import AccessKeyResolver, AccessKeyUsa
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.iam.sts import assume_role, sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE, StsService
-from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.shared.root_key.vault import open_vault
 
 SESSION_S_MAX = 3600
 """Maximum lifetime of the credentials; shorter if the role's own maximum is shorter."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, SessionId
 from sixfold_functions.iam.directory import ACCOUNT
 from sixfold_functions.iam.sts import sessions

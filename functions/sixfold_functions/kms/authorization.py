@@ -24,8 +24,8 @@ from sixfold_functions.kms.call import Call, Context
 from sixfold_functions.kms.condition_keys import build_conditions, request_condition_keys, tag_condition_keys
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.key_store import KeyLookup
-from sixfold_functions.policy import document as policies
-from sixfold_functions.policy.document import Principal, Verdict
+from sixfold_functions.shared.policy import document as policies
+from sixfold_functions.shared.policy.document import Principal, Verdict
 
 ROOT_ARN = f"arn:aws:iam::{key_store.ACCOUNT}:root"
 POLICY_NAME = "default"

@@ -11,9 +11,9 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.decision_cache import DecisionCache
 from sixfold_functions.kms.key_store import KeyStore, Region
-from sixfold_functions.policy import document as policies
-from sixfold_functions.policy.document import Verdict, select_caller_arns
-from sixfold_functions.root_key.file_format import DomainKeys
+from sixfold_functions.shared.policy import document as policies
+from sixfold_functions.shared.policy.document import Verdict, select_caller_arns
+from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 Change = KeyChanged | AliasChanged | GrantChanged
 Context = Mapping[str, tuple[str, ...]]

@@ -24,9 +24,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
-from sixfold.pending_replies import PendingReplies
+from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.waits import Wait
 from sixfold.publisher import Publisher
-from sixfold.waits import Wait
 from sixfold_events import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.kms import KeyReplied, KeyRequested
@@ -34,8 +34,8 @@ from sixfold_functions.iam.client import Credentials
 from sixfold_functions.kms import signed_requests
 from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.kms.data_key_cache import DataKey, DataKeyCache, Limits
-from sixfold_functions.root_key.root_key import RootKeyError
-from sixfold_functions.root_key.vault import Vault, open_vault
+from sixfold_functions.shared.root_key.root_key import RootKeyError
+from sixfold_functions.shared.root_key.vault import Vault, open_vault
 
 # Requests to `kms.serve`, and its signed replies.
 

@@ -16,7 +16,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store, key_types
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.key_store import KeyLookup
-from sixfold_functions.policy.condition_keys import REQUEST_TAG, RESOURCE_TAG
+from sixfold_functions.shared.policy.condition_keys import REQUEST_TAG, RESOURCE_TAG
 
 Values = dict[str, tuple[str, ...]]
 Defaults = Mapping[str, tuple[str, Any]]

@@ -26,8 +26,8 @@ from sixfold_functions.kms.decision_cache import DecisionCache
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import table
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
-from sixfold_functions.root_key.root_key import RootKeyError
-from sixfold_functions.root_key.vault import Vault, open_vault
+from sixfold_functions.shared.root_key.root_key import RootKeyError
+from sixfold_functions.shared.root_key.vault import Vault, open_vault
 
 FRESH_S = identity.FRESH_S
 """Maximum age in seconds of the keys and policies on which a decision is based. Before a request is rejected, it is

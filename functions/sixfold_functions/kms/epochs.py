@@ -31,8 +31,8 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.key_store import KeyStore
-from sixfold_functions.root_key import file_format, replication, root_key
-from sixfold_functions.root_key.file_format import DomainKeys, PlaintextHeader
+from sixfold_functions.shared.root_key import file_format, replication, root_key
+from sixfold_functions.shared.root_key.file_format import DomainKeys, PlaintextHeader
 
 # Re-encryption of key material for the newest epoch.
 

@@ -12,10 +12,10 @@ import httpx
 
 from sixfold import encryption, errors
 from sixfold.bus.base import BusError
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
-from sixfold.single_flight import SingleFlightLock
 from sixfold.tls import trust
 from sixfold_functions.iam.client import (
     CREDENTIALS_VARIABLE,

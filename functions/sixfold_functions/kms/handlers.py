@@ -35,8 +35,8 @@ from sixfold_functions.kms.call import Caller
 from sixfold_functions.kms.engine import AuthenticatedSession, check_partition, open_engine
 from sixfold_functions.kms.operations import last_usage
 from sixfold_functions.kms.topics import REQUEST_PARTITIONS
-from sixfold_functions.root_key.root_key import RootKeyError
-from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.shared.root_key.root_key import RootKeyError
+from sixfold_functions.shared.root_key.vault import open_vault
 
 USES_MAX = 100
 """Maximum number of events in a batch of `kms.record-uses`. Each event can contain about a hundred calls."""
@@ -190,6 +190,6 @@ async def archive(tick: ScheduleFired, ctx: Context) -> None:
 @service(name="kms.sync", bus=False, outside_home=True)
 async def sync_root_key(process: Process) -> None:
     """Copies the root key and the operator's credential from the home zone. Runs in the other zones."""
-    from sixfold_functions.root_key import sync
+    from sixfold_functions.shared.root_key import sync
 
     await sync.run(process)

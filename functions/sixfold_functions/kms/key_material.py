@@ -10,7 +10,7 @@ from sixfold_events.types.kms import KeyChanged
 from sixfold_functions.kms import key_store
 from sixfold_functions.kms.call import Call
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.root_key.file_format import DomainKeys
+from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 T = TypeVar("T")
 

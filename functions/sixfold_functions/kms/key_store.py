@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from sixfold.gateway.aws import account
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.root_key.file_format import DomainKeys
+from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 ACCOUNT = account.ACCOUNT
 REGION = account.REGION

@@ -17,12 +17,12 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import zones
 from sixfold.bus.base import BusError
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.gateway import Gateway, Route, permissions
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call, Service
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.single_flight import SingleFlightLock
 from sixfold_events.types.kms import KeyReplied, KeyRequested, KmsCallsRecorded
 from sixfold_functions.iam import client as identity
 from sixfold_functions.iam.client import Session
@@ -275,6 +275,6 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     gateway.aws.append(service.service())
     if not zones.is_multi_zone() or zones.get_home_url():
         return []
-    from sixfold_functions.root_key import sync  # it imports an HTTP client
+    from sixfold_functions.shared.root_key import sync  # it imports an HTTP client
 
     return [sync.route(gateway.process)]

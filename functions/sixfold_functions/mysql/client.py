@@ -9,8 +9,8 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,

@@ -24,7 +24,6 @@ from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.files import private_files
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions import debian
 from sixfold_functions.mysql import (
     accounts,
     bootstrap,
@@ -55,6 +54,7 @@ from sixfold_functions.mysql.errors import (
 from sixfold_functions.mysql.keys import Keys, open_memory_file
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.shared import debian
 
 PACKAGES = ("mariadb-server", "mariadb-client", "mariadb-backup")
 SOCKET = "mariadb.sock"

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from sixfold.files import private_files
-from sixfold_functions import debian
 from sixfold_functions.mysql.errors import VersionError
+from sixfold_functions.shared import debian
 
 _UPGRADE_FILES = ("mysql_upgrade_info", "mariadb_upgrade_info")
 """The files in which MariaDB notes the version of its system tables, before and since 11.0."""

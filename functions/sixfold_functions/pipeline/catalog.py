@@ -10,9 +10,9 @@ import msgspec
 from sixfold.gateway.aws import account
 from sixfold_events.types.pipeline import PipelineCatalogChanged
 from sixfold_events.unique_ids import NO_PIPELINE, PipelineId, RepositoryId
-from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.pipeline.model import Declaration
 from sixfold_functions.pipeline.names import NameIndex
+from sixfold_functions.shared.catalog import Entries, Kind, Store
 
 Document = dict[str, Any]
 """A part of a request or a response of CodePipeline's API."""

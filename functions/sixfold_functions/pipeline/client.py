@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from sixfold import request_reply
+from sixfold.client import async_client
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.types.pipeline import (
     ActionReported,
@@ -173,7 +173,7 @@ async def read_history(process: Process, *, age_s_max: float = 0.0) -> History:
 class _Requests:
     """Holds this process's client for sending requests to pipelines and receiving their replies."""
 
-    def __init__(self, client: request_reply.Client, exit_stack: contextlib.AsyncExitStack) -> None:
+    def __init__(self, client: async_client.Client, exit_stack: contextlib.AsyncExitStack) -> None:
         self.client = client
         self.close = exit_stack.aclose
 
@@ -181,7 +181,7 @@ class _Requests:
 async def _open_requests(process: Process) -> _Requests:
     await topics.ensure(process.require_bus())
     exit_stack = contextlib.AsyncExitStack()
-    client = request_reply.Client(process.require_bus(), process.registry, source="/pipeline", clock=process.clock)
+    client = async_client.Client(process.require_bus(), process.registry, source="/pipeline", clock=process.clock)
     return _Requests(await exit_stack.enter_async_context(client), exit_stack)
 
 
@@ -205,7 +205,7 @@ async def send(
             reply = await (await process.resources.get(_open_requests)).client.request(
                 request, timeout_s=REPLY_TIMEOUT_S
             )
-    except request_reply.RequestTimeoutError:
+    except async_client.RequestTimeoutError:
         raise timeout_error from None
     assert isinstance(reply, PipelineReplied), f"expected PipelineReplied, found {reply!r}"
     if reply.code:

@@ -14,7 +14,7 @@ import uuid
 from collections.abc import Mapping
 
 from sixfold import errors
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -23,7 +23,7 @@ from sixfold_functions.git import client as git
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.model import Work
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.shared.policy import trust_policy
 
 
 class DeniedError(errors.SixfoldError):

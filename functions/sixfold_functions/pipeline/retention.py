@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sixfold.garbage_collection import Collection, Garbage
+from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_events.types.pipeline import PipelineStatusChanged
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.build import artifacts

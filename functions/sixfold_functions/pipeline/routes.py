@@ -11,12 +11,12 @@ from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import Permission
 from sixfold.gateway.problems import Problem
-from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import catalog, client, model
 from sixfold_functions.pipeline.api import artifact_store, service, webhooks
 from sixfold_functions.pipeline.build import logs
 from sixfold_functions.pipeline.connections import routes as connections
+from sixfold_functions.shared.aws import frame
 
 READ_LOG = "sixfold:GetBuildLog"
 FOLLOWERS_MAX = 100

@@ -30,7 +30,7 @@ from sixfold_functions.pipeline.model import (
     Patterns,
     derive_id,
 )
-from sixfold_functions.policy.wildcards import matches_path
+from sixfold_functions.shared.policy.wildcards import matches_path
 
 Change = GitPushed | PullRequestChanged
 MESSAGE_CHARS_MAX = 1000

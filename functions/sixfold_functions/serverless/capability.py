@@ -12,7 +12,7 @@ capability = Capability(
     needs=("iam", "kms"),
     extra="services",
     needs_linux=True,
-    security_warning="sixfold_functions.sandbox:get_functions_warning",
+    security_warning="sixfold_functions.shared.sandbox:get_functions_warning",
     bus_checks={"released-functions": "sixfold_functions.serverless.host.checks:check_functions"},
     stores=(
         Store("directory", "serverless/installed", "the code and packages of the versions in the catalog"),

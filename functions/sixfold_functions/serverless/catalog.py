@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from sixfold_events.types.serverless import ServerlessCatalogChanged, ServerlessStatusChanged
-from sixfold_functions.catalog import Entries, Kind, Store
 from sixfold_functions.serverless.model import LIVE, Alias, Application, FunctionStatus, Release, Version
+from sixfold_functions.shared.catalog import Entries, Kind, Store
 
 APPLICATIONS = Kind("application", Application)
 """By name."""

@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from sixfold_functions.catalog import Change
 from sixfold_functions.serverless.catalog import ALIASES, APPLICATIONS, RELEASES, VERSIONS, Catalog, format_key
 from sixfold_functions.serverless.model import LIVE, Alias, Application, Canary, Release, Secrets, Version
+from sixfold_functions.shared.catalog import Change
 
 PREVIOUS_VERSIONS_MAX = 10
 """How many versions an alias can go back."""

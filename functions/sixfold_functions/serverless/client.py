@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import errors
+from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher
-from sixfold.waits import Wait
 from sixfold_events.types.serverless import ReleaseRequested
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import msgspec
 
 from sixfold.aws_lambda import event_source_mappings
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
 from sixfold.worker.dead_letters import DeadLetters, create_placeholder

@@ -11,7 +11,7 @@ import structlog
 
 from sixfold import errors, released
 from sixfold.catalog import load_catalog
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, AnyFunction
 from sixfold.process import Process
 from sixfold.release import stored_functions
 from sixfold.release.checks.protocol import Manifest

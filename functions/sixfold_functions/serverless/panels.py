@@ -21,7 +21,7 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.problems import Problem
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes, client, health

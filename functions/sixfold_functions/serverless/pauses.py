@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from sixfold.pause import PauseReader
 from sixfold.process import Process
+from sixfold.worker.pause import PauseReader
 
 
 async def list_paused(process: Process, functions: Sequence[str]) -> tuple[str, ...]:

@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 
 from sixfold.capability import FormatError, Problem
+from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_functions.volume import disk, settings
 from sixfold_functions.volume.backup import archive, verify
 from sixfold_functions.volume.client import VolumeClient

@@ -25,9 +25,9 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
+from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
-from sixfold.pending_replies import PendingReplies
-from sixfold.waits import Wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeAppendRequested,

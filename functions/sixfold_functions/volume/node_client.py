@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, Self, TypeVar
 from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
-from sixfold.pending_replies import PendingReplies
+from sixfold.concurrency.pending_replies import PendingReplies
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (

@@ -30,7 +30,7 @@ from sixfold.aws_lambda.request import (
     select_page,
 )
 from sixfold.bus.base import Cleanup, TopicSpec
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.publisher import Publisher

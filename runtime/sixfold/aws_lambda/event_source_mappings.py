@@ -19,7 +19,6 @@ import structlog
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
-from sixfold import filters
 from sixfold.aws_lambda import handler, processing_results
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.aws_lambda.handler import LambdaFunction
@@ -34,14 +33,15 @@ from sixfold.aws_lambda.request import (
     invalid_parameter_error,
     select_page,
 )
-from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, BusError, Record, Start, TopicPartition
-from sixfold.context import BatchContext, list_failed_indexes
+from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration import filters
+from sixfold.declaration.functions import Batch, Retry
 from sixfold.files.lock import FileLock
-from sixfold.functions import Batch, Retry
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.invocation.context import BatchContext, list_failed_indexes
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.supervisor import control

@@ -20,10 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from sixfold import errors, filters
+from sixfold import errors
 from sixfold.aws_lambda.execution_environment import Configuration, HandlerReference, find_handler_reference
 from sixfold.bus.base import EARLIEST, Record, Start
-from sixfold.functions import (
+from sixfold.declaration import filters
+from sixfold.declaration.functions import (
     STATELESS_WORKERS,
     Batch,
     Function,
@@ -40,7 +41,7 @@ from sixfold.functions import (
 
 if TYPE_CHECKING:
     from sixfold.aws_lambda.execution_environment import ExecutionEnvironments
-    from sixfold.context import BatchContext
+    from sixfold.invocation.context import BatchContext
 
 # The event that Lambda passes for records of a Kafka cluster. Free of I/O.
 # Source: AWS Lambda Developer Guide, "Using Lambda with self-managed Apache Kafka" and "… with Amazon MSK".

@@ -31,12 +31,12 @@ from sixfold.aws_lambda.execution_environment import (
 )
 from sixfold.aws_lambda.handler import LambdaFunction
 from sixfold.clock import Clock
-from sixfold.context import Context
+from sixfold.declaration.functions import AnyFunction, Function, Retry, function
 from sixfold.devtools import invoke
-from sixfold.functions import AnyFunction, Function, Retry, function
+from sixfold.invocation.context import Context
+from sixfold.invocation.resources import ResourceError
 from sixfold.process import Process
 from sixfold.publisher import EventTooLargeError
-from sixfold.resources import ResourceError
 from sixfold.worker import retry
 from sixfold.worker.executor import ChildExitedError
 from sixfold.worker.retry import AttemptTimeoutError

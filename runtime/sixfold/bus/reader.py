@@ -17,7 +17,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold.bus import binding, validation
 from sixfold.bus.base import EARLIEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold_events import DecodeError, Event, cloudevents
 from sixfold_events.type_registry import TypeRegistry, UnknownSchemaError
 

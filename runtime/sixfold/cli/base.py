@@ -20,16 +20,16 @@ import typer
 
 from sixfold import catalog as catalogs
 from sixfold import clock as clocks
-from sixfold import released
+from sixfold import released, user_code
 from sixfold.bus import open_bus
 from sixfold.catalog import Catalog
-from sixfold.cli import liveness, output, progress, user_code
+from sixfold.cli import liveness, output, progress
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UnknownNameError, UsageError
 from sixfold.files import system_file
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs, tracing
-from sixfold.waits import Wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 

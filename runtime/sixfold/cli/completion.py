@@ -66,8 +66,9 @@ def complete_topic(ctx: typer.Context) -> list[str]:
 
 def _load_functions(ctx: typer.Context) -> tuple[DeclaredFunction, ...]:
     """Opens no bus and imports none of Sixfold's services, because the user waits for each completion."""
+    from sixfold import user_code
     from sixfold.catalog import Catalog
-    from sixfold.cli import base, user_code
+    from sixfold.cli import base
     from sixfold.errors import SixfoldError
 
     apps = base.get_settings(ctx).apps

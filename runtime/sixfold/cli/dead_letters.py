@@ -14,10 +14,10 @@ from sixfold import bus, released
 from sixfold.bus import reader
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Markup, Result, command, styled
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold.worker import dead_letters
 from sixfold.worker.handled_letters import Mark
 from sixfold_events import cloudevents

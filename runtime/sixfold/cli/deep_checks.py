@@ -8,11 +8,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from sixfold import bus, capability, credentials
+from sixfold import bus, capability
+from sixfold.auth import credentials
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog
+from sixfold.concurrency.waits import Wait
 from sixfold.files import content_store, state_file
-from sixfold.waits import Wait
 
 _DIGEST_PATTERN = "[0-9a-f]" * 64
 

@@ -18,20 +18,24 @@ from typing import Annotated, Literal
 import msgspec
 import typer
 
-from sixfold import bus, capability, credentials, errors, platform, stores, topic_checks, topic_plan, topics
+from sixfold import bus, capability, errors, platform, topics, user_code
 from sixfold import clock as clocks
+from sixfold.auth import credentials
 from sixfold.bus import reader
 from sixfold.capability import Problem
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.cli import base, deep_checks, functions, output, progress, user_code
+from sixfold.cli import base, deep_checks, functions, output, progress
 from sixfold.cli.command import Markup, Result, command, table
 from sixfold.clock_guard import ClockGuard
+from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
+from sixfold.operations import stores
 from sixfold.process import Process
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.tls import settings as tls_settings
 from sixfold.tls import trust
-from sixfold.waits import Wait
+from sixfold.topics import checks as topic_checks
+from sixfold.topics import plan as topic_plan
 from sixfold.worker import dead_letters
 from sixfold.workflows import store as workflow_store
 from sixfold_events import Event

@@ -28,12 +28,12 @@ from sixfold.bus import TopicPartition, open_bus, reader
 from sixfold.bus.base import BusRejectedError
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, View, command
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import PAUSE_SUFFIX
 from sixfold.files import system_file
 from sixfold.files.system_file import DeclaredFunction
-from sixfold.functions import PAUSE_SUFFIX
-from sixfold.pause import PauseReader
 from sixfold.process import Process
-from sixfold.waits import Wait
+from sixfold.worker.pause import PauseReader
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import FunctionReport, ProcessMetricsReported
@@ -291,7 +291,7 @@ def _fetch_status_from_gateway(system: system_file.System, data_dir: Path) -> di
         return {}
     import http.client
 
-    from sixfold import credentials, sigv4
+    from sixfold.auth import credentials, sigv4
     from sixfold.tls import trust
 
     scheme, _, host = system.gateway_url.partition("://")

@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from sixfold import garbage_collection
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
+from sixfold.operations import garbage_collection
 
 
 @command()

@@ -21,11 +21,12 @@ import typer
 import yaml
 from rich.markup import escape
 
-from sixfold import encryption
+from sixfold import encryption, user_code
 from sixfold.bus import binding
 from sixfold.catalog import Catalog
-from sixfold.cli import base, output, schema, topics, user_code
+from sixfold.cli import base, output, schema, topics
 from sixfold.cli.command import Result, Verbatim, command
+from sixfold.declaration.topology import Topology
 from sixfold.devtools import asyncapi as asyncapi_document
 from sixfold.devtools import event_class, keda
 from sixfold.devtools.kafka_acls import PRINCIPAL, Grant, list_required_grants, to_commands, to_strimzi
@@ -34,7 +35,6 @@ from sixfold.schema_registry import NotRegisteredError
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.search.scan import Budget
 from sixfold.search.topic import Query, TopicSearch
-from sixfold.topology import Topology
 from sixfold_events import DecodeError
 
 

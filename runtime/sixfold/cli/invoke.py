@@ -13,16 +13,17 @@ from rich.console import Group
 from rich.markup import escape
 from rich.text import Text
 
+from sixfold import user_code
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.invoke import invoke_for_cli
-from sixfold.cli import base, completion, topics, user_code
+from sixfold.cli import base, completion, topics
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke as local_invoke
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry import logs
-from sixfold.waits import Wait
 from sixfold.worker import runner
 from sixfold.workflows.functions import WorkflowFunction
 

@@ -11,8 +11,9 @@ import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from sixfold import bus, errors, waits
+from sixfold import bus, errors
 from sixfold import clock as clocks
+from sixfold.concurrency import waits
 
 CHECK_INTERVAL_S = 1.0
 """Interval between two checks. A command fails if two checks in a row find the process down."""

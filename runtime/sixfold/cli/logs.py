@@ -16,10 +16,10 @@ from rich.text import Text
 
 from sixfold import clock as clocks
 from sixfold.cli import base, output, topics
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.supervisor import control, spawn
 from sixfold.telemetry.logs import DIRECTORY, LineFilter, LogFollower, LogLine, list_log_files, read_last_lines
-from sixfold.waits import Wait
 
 POLL_INTERVAL_S = 0.2
 """Interval at which --follow checks the files."""

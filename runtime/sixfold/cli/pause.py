@@ -9,17 +9,19 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, grow, key_by, pause, released, rewind
+from sixfold import errors, released
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
 from sixfold.cli.command import Result, View, command, table
 from sixfold.cli.topics import parse_time_ms
-from sixfold.cli.user_code import load_catalog_topology
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
+from sixfold.operations import grow, rewind
 from sixfold.process import Process
-from sixfold.topology import Topology
-from sixfold.worker import dead_letters
+from sixfold.user_code import load_catalog_topology
+from sixfold.worker import dead_letters, pause
 from sixfold_events import Event
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged
 

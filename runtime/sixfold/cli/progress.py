@@ -1,6 +1,6 @@
 """Shows on standard error what a command waits for, when the command has printed nothing for two seconds.
 
-A terminal gets a spinner. A pipe or a file gets a line every five seconds. The text comes from `sixfold.waits`.
+A terminal gets a spinner. A pipe or a file gets a line every five seconds. The text comes from `sixfold.concurrency.waits`.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import IO, Any, cast
 from rich.cells import cell_len, set_cell_size
 
 from sixfold import clock as clocks
-from sixfold import waits
 from sixfold.cli import output
+from sixfold.concurrency import waits
 
 SILENCE_S = 2.0
 REPEAT_S = 5.0

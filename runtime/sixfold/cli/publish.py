@@ -25,11 +25,11 @@ from sixfold import clock as clocks
 from sixfold.bus import binding
 from sixfold.cli import base, completion, output, schema
 from sixfold.cli.command import Result, Verbatim, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.devtools.samples import build_sample
 from sixfold.errors import SixfoldError, UnknownNameError, UsageError, unknown_name_error
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
-from sixfold.waits import Wait
 from sixfold_events import Event, Tombstone, avro, cloudevents, json_format, models
 from sixfold_events.errors import EventDataError
 

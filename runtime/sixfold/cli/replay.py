@@ -16,20 +16,20 @@ import typer
 from rich.console import Group
 from rich.text import Text
 
-from sixfold import bus, encryption
+from sixfold import bus, encryption, user_code
 from sixfold import clock as clocks
 from sixfold.catalog import load_catalog
-from sixfold.cli import base, completion, invoke, output, topics, user_code
+from sixfold.cli import base, completion, invoke, output, topics
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.devtools import recording
 from sixfold.devtools import replay as local_replay
 from sixfold.devtools.replay import Difference
 from sixfold.devtools.shadow import Report, Shadow, generate_run_id
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
-from sixfold.topology import Topology
-from sixfold.waits import Wait
 
 # `sixfold record`: writes a function's inputs and outputs, or the records of a topic, to a file.
 

@@ -20,18 +20,18 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from sixfold import capability, extras, platform
+from sixfold import capability, extras, platform, user_code
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.cli import base, output, progress, user_code
+from sixfold.cli import base, output, progress
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction, Retry
+from sixfold.declaration.key_by import KeyByFunction
+from sixfold.declaration.topology import Topology
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.functions import AnyFunction, Retry
-from sixfold.key_by import KeyByFunction
 from sixfold.process import Process as HostProcess
 from sixfold.services import Service
 from sixfold.supervisor import entrypoint, formats, function_processes, plan, supervisor_channel
 from sixfold.telemetry import logs
-from sixfold.topology import Topology
-from sixfold.waits import Wait
 from sixfold.workflows.functions import WorkflowFunction, build_functions
 
 if TYPE_CHECKING:

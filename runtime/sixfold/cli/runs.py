@@ -12,11 +12,11 @@ import typer
 from rich.table import Table
 
 from sixfold import clock as clocks
-from sixfold import errors
-from sixfold.cli import base, output, topics, user_code
+from sixfold import errors, user_code
+from sixfold.cli import base, output, topics
 from sixfold.cli.command import Result, View, command, styled, table
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold.workflows import client, store, timeline
 from sixfold.workflows.failures import OperatorRequiredError
 from sixfold.workflows.store import RunInfo, Status

@@ -22,11 +22,13 @@ from rich.markup import escape
 from rich.spinner import Spinner
 from rich.table import Table
 
-from sixfold import bus, capability, credentials, errors, extras, platform, zones
+from sixfold import bus, capability, errors, extras, platform, zones
 from sixfold import clock as clocks
+from sixfold.auth import credentials
 from sixfold.catalog import Catalog, load_catalog
 from sixfold.cli import base, output, progress
 from sixfold.cli.command import Markup, Result, View, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.schema_registry import settings as registry_settings
@@ -35,7 +37,6 @@ from sixfold.supervisor.control import SystemStatus
 from sixfold.telemetry import logs
 from sixfold.tls import settings as tls_settings
 from sixfold.tls import trust
-from sixfold.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold.gateway.function_status import FunctionStatus

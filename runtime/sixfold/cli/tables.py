@@ -12,13 +12,13 @@ import typer
 from sixfold import errors, row_codec
 from sixfold.cli import base, completion, functions, output
 from sixfold.cli.command import Result, Verbatim, View, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.search.rows import search_rows
 from sixfold.search.scan import Budget
 from sixfold.state import queries
 from sixfold.state.queries import ReadOnlyTable, ReadOnlyWindows, TableInfo
 from sixfold.state.windows import OpenWindow
-from sixfold.waits import Wait
 
 app = typer.Typer(
     help="Read the tables and open windows of your functions. They need not run.",

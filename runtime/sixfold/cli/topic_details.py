@@ -10,16 +10,17 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import stores, topics
+from sixfold import topics, user_code
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import Bus, BusRejectedError, TopicPartition, TopicSpec
 from sixfold.catalog import Catalog
-from sixfold.cli import base, completion, functions, user_code
+from sixfold.cli import base, completion, functions
 from sixfold.cli.command import Result, table
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
 from sixfold.errors import UsageError, unknown_name_error
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
+from sixfold.operations import stores
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.system import FunctionReport
 
 CONCURRENT_GROUPS_MAX = 32

@@ -16,19 +16,20 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, released, topic_checks
+from sixfold import bus, released, user_code
 from sixfold import clock as clocks
-from sixfold import topic_plan as planner
 from sixfold import topics as required
 from sixfold.bus import has_changelogs, reader
 from sixfold.catalog import Catalog
-from sixfold.cli import base, completion, functions, output, topic_details, user_code
+from sixfold.cli import base, completion, functions, output, topic_details
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.errors import SixfoldError, UsageError, unknown_name_error
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.process import Process
-from sixfold.topic_plan import TopicPlan, TopicStep
-from sixfold.waits import Wait
+from sixfold.topics import checks as topic_checks
+from sixfold.topics import plan as planner
+from sixfold.topics.plan import TopicPlan, TopicStep
 
 if TYPE_CHECKING:
     from sixfold.search.scan import Gap

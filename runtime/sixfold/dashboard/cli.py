@@ -11,7 +11,8 @@ from typing import Annotated
 import typer
 
 from sixfold import clock as clocks
-from sixfold import credentials, extras, platform
+from sixfold import extras, platform
+from sixfold.auth import credentials
 from sixfold.cli import base, output
 from sixfold.cli.command import Result
 from sixfold.dashboard import tokens

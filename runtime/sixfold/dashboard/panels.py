@@ -17,9 +17,10 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import errors, key_by
+from sixfold import errors
 from sixfold.bus.base import Record, TopicSpec
 from sixfold.catalog import load_functions
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.dashboard import blocks, lag, publishing, records, search, state, workflows
 from sixfold.dashboard.blocks import (
     Block,
@@ -37,13 +38,13 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View, load_panels
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.function_status import FunctionStatus
 from sixfold.process import Process
 from sixfold.search.trace import FunctionInfo
-from sixfold.single_flight import SingleFlightLock
 from sixfold.state import queries
 from sixfold.supervisor import control
 from sixfold.telemetry import logs

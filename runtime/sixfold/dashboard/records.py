@@ -16,8 +16,8 @@ from sixfold.bus.base import BusRejectedError, Header, Offsets, Record, TopicPar
 from sixfold.cli import output
 from sixfold.dashboard.blocks import Chart, Code, Link, Table, Time, link, shorten
 from sixfold.dashboard.panel import View
+from sixfold.declaration.functions import AnyFunction
 from sixfold.files.lock import FileLock
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.supervisor import control

@@ -22,8 +22,9 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from sixfold import errors, sigv4
-from sixfold.credentials import Principal
+from sixfold import errors
+from sixfold.auth import sigv4
+from sixfold.auth.credentials import Principal
 from sixfold.dashboard import panels, tokens
 from sixfold.dashboard.blocks import Note, Page
 from sixfold.dashboard.panel import Panel, View, load_panels

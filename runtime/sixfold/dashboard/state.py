@@ -10,7 +10,7 @@ from sixfold.bus.base import Record
 from sixfold.dashboard import records
 from sixfold.dashboard.blocks import Block, Field, Note, Search, Table, Time, link, shorten
 from sixfold.dashboard.panel import View
-from sixfold.functions import TIMERS_TABLE
+from sixfold.declaration.functions import TIMERS_TABLE
 from sixfold.process import Process
 from sixfold.search import tree
 from sixfold.search.rows import search_rows

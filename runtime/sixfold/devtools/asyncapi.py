@@ -9,10 +9,10 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from sixfold import key_by
 from sixfold.bus.base import TopicSpec
 from sixfold.bus.kafka import topic_config
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event, avro, cloudevents, models
 

@@ -20,11 +20,11 @@ import msgspec
 from sixfold import encryption, errors
 from sixfold.bus import binding
 from sixfold.bus.base import NewRecord, Record, State, TopicPartition
-from sixfold.context import BatchContext, Context
-from sixfold.effects import BatchEffects, Effects, ScheduledEvent
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.effects import BatchEffects, Effects, ScheduledEvent
+from sixfold.invocation.resources import FunctionResources
 from sixfold.process import Process
-from sixfold.resources import FunctionResources
 from sixfold.schema_registry import resolver
 from sixfold.state import rows as state_rows
 from sixfold.state import timers

@@ -19,8 +19,8 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, publisher
 from sixfold.bus import binding, partitioner
 from sixfold.bus.base import NewRecord, Record, TopicPartition
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state.table import TableReader

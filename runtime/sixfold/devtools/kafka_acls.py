@@ -14,10 +14,10 @@ from typing import Any, Literal
 
 import msgspec
 
-from sixfold import key_by
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.topics import Resource, Use, has_wildcard, list_server_uses, list_uses
-from sixfold.topology import Topology
 
 PRINCIPAL = "User:{function}"
 """Template of a function's principal."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from sixfold import key_by, topics
+from sixfold import topics
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction
 
 
 def build_scaled_object(

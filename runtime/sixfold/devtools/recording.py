@@ -23,7 +23,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import base, binding, reader
 from sixfold.bus.base import Bus, State, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import timers

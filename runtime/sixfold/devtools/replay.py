@@ -29,8 +29,8 @@ from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, publisher
 from sixfold.bus import binding
 from sixfold.bus.base import EARLIEST, NewRecord, Record, State
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import rows as state_rows
 from sixfold.state import timers, windows

@@ -24,9 +24,9 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Consumer, Position, Record, TopicPartition
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import dry_run, recording
 from sixfold.devtools.replay import Difference, extract_comparable_fields
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.state import timers
 from sixfold.worker import dead_letters

@@ -25,7 +25,7 @@ T = TypeVar("T")
 RUNTIME: tuple[str, ...] = (
     "sixfold.bus.kafka.state.store:FILE_STATE",
     "sixfold.clock_guard:FILE",
-    "sixfold.credentials:RECORD",
+    "sixfold.auth.credentials:RECORD",
     "sixfold.state.journal:PARTITIONS",
     "sixfold.supervisor.formats:STAMP",
     "sixfold.supervisor.member_names:IDENTITY",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from sixfold.credentials import Principal
+    from sixfold.auth.credentials import Principal
     from sixfold.gateway.routes import Gateway, Route
 
 __all__ = ["Gateway", "Principal", "Route"]

@@ -17,11 +17,11 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from sixfold import capability, errors, garbage_collection
+from sixfold import capability, errors
+from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
-from sixfold.credentials import Verifier
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import Authentication
 from sixfold.gateway.aws import endpoint, s3
@@ -30,6 +30,7 @@ from sixfold.gateway.host_names import HostNames
 from sixfold.gateway.permissions import NoPermission
 from sixfold.gateway.routes import Gateway, Route
 from sixfold.gateway.signed_requests import SignatureAuthenticator
+from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_events.errors import EventDataError
 

@@ -11,8 +11,8 @@ from starlette.routing import Match
 from starlette.routing import Route as StarletteRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from sixfold import sigv4
-from sixfold.credentials import Principal, Verifier
+from sixfold.auth import sigv4
+from sixfold.auth.credentials import Principal, Verifier
 from sixfold.gateway import problems
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.host_names import HostNames

@@ -17,11 +17,11 @@ from sixfold import clock as clocks
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.catalog import Catalog
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.gateway.function_status import Backlog, FunctionStatus, ProcessReports, StallDetector, compute_statuses
 from sixfold.gateway.oldest_records import OldestRecordTimes
-from sixfold.pause import PauseReader
 from sixfold.process import Process
-from sixfold.single_flight import SingleFlightLock
+from sixfold.worker.pause import PauseReader
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 

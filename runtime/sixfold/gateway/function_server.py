@@ -18,10 +18,10 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus.base import Bus, ClusterChangedError
 from sixfold.catalog import SYSTEM, Catalog
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import app, server
 from sixfold.gateway.monitoring_api import MonitoringApi
 from sixfold.gateway.routes import Gateway, Route

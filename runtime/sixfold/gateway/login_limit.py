@@ -18,7 +18,7 @@ import structlog
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from sixfold import clock as clocks
-from sixfold import sigv4
+from sixfold.auth import sigv4
 from sixfold.gateway import auth, problems
 from sixfold.gateway.aws import endpoint
 from sixfold.gateway.problems import Problem

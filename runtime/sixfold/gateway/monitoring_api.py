@@ -17,8 +17,8 @@ from starlette.responses import PlainTextResponse, Response
 
 from sixfold import clock as clocks
 from sixfold import errors, zones
+from sixfold.auth.credentials import Principal
 from sixfold.catalog import Catalog
-from sixfold.credentials import Principal
 from sixfold.gateway import function_status
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem

@@ -10,8 +10,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
-from sixfold.credentials import Principal
-from sixfold.functions import AnyFunction
+from sixfold.auth.credentials import Principal
+from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.permissions import Declaration
 from sixfold.process import Process
 from sixfold.telemetry import metrics

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from starlette.types import Message, Receive, Scope
 
 from sixfold import clock as clocks
-from sixfold import sigv4
-from sixfold.credentials import Principal, Verifier
+from sixfold.auth import sigv4
+from sixfold.auth.credentials import Principal, Verifier
 from sixfold.gateway.aws import endpoint, parser, s3
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.problems import Problem

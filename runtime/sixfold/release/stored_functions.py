@@ -9,10 +9,10 @@ from typing import Any, Literal, cast
 
 import msgspec
 
-from sixfold import key_by, schedule
 from sixfold.bus.base import Start
-from sixfold.functions import ALL, AnyFunction, Delivery, Function, Ordering, Retry
-from sixfold.window_specs import Tumbling
+from sixfold.declaration import key_by, schedule
+from sixfold.declaration.functions import ALL, AnyFunction, Delivery, Function, Ordering, Retry
+from sixfold.declaration.window_specs import Tumbling
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import Event
 

@@ -14,18 +14,19 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from sixfold import errors, key_by
+from sixfold import errors, user_code
 from sixfold.aws_lambda import LambdaFunction
 from sixfold.aws_lambda.execution_environment import open_environments
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.cli import base, user_code
-from sixfold.functions import AnyFunction
+from sixfold.cli import base
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.process import Process
 from sixfold.release.channel import Channel
 from sixfold.release.protocol import Failed, Retire, WorkerArguments
 from sixfold.supervisor import entrypoint, forkserver, supervisor_channel
 from sixfold.telemetry import logs
-from sixfold.topology import Topology
 from sixfold.worker import load_monitor, runner
 from sixfold.worker.settings import DEFAULT
 

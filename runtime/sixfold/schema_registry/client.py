@@ -23,7 +23,7 @@ import httpx
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.backoff import EQUAL_JITTER, Backoff
+from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, RegistryUnavailableError

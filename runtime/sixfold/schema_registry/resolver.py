@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import structlog
 
 from sixfold import errors, schema_registry
-from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError
+from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.process import Process
 from sixfold.schema_registry import announcements
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, format_subject_name, from_environment
-from sixfold.single_flight import SingleFlightLock
 from sixfold.topics import filter_user_types
 from sixfold_events import DecodeError, Event, avro, canonical, protobuf_format
 from sixfold_events.event import Format

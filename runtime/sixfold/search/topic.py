@@ -12,10 +12,11 @@ from typing import Any
 
 import msgspec
 
-from sixfold import errors, filters
+from sixfold import errors
 from sixfold.bus import binding
 from sixfold.bus.base import Record, TopicSpec
 from sixfold.bus.partitioner import select_partition
+from sixfold.declaration import filters
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.search.scan import Budget, Gap, Scan

@@ -18,7 +18,8 @@ import msgspec
 from sixfold import errors
 from sixfold.bus import binding, reader
 from sixfold.bus.base import BusRejectedError, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.functions import HANDLED_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX, TIMERS_TABLE
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import HANDLED_SUFFIX, PAUSE_SUFFIX, RATE_SUFFIX, TIMERS_TABLE
 from sixfold.process import Process
 from sixfold.search import positions, tree
 from sixfold.search.letters import LetterSearch
@@ -26,7 +27,6 @@ from sixfold.search.runs import RunKey, Runs
 from sixfold.search.scan import Budget, Gap, Scan, format_names
 from sixfold.search.tree import Node
 from sixfold.state import timers
-from sixfold.waits import Wait
 from sixfold.worker.handled_letters import HandledLetters, Mark
 from sixfold.workflows import store
 from sixfold.workflows.inbox import INBOX_SUFFIX, ROUTER_SUFFIX

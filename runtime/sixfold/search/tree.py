@@ -10,8 +10,8 @@ import msgspec
 
 from sixfold.bus import binding
 from sixfold.bus.base import Record
-from sixfold.functions import BY_KEY_SUFFIX
-from sixfold.window_specs import WINDOW_END_HEADER
+from sixfold.declaration.functions import BY_KEY_SUFFIX
+from sixfold.declaration.window_specs import WINDOW_END_HEADER
 from sixfold.worker import dead_letters, retry
 from sixfold_events import cloudevents
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested

@@ -19,10 +19,11 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from sixfold import errors, key_by, topics
+from sixfold import errors, topics
 from sixfold.bus.base import Bus, BusError, Record, State, TopicSpec
 from sixfold.bus.partitioner import select_partition
-from sixfold.functions import NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold_events import Event
 

@@ -14,9 +14,9 @@ import msgspec
 
 from sixfold import errors, topics
 from sixfold.bus import offset_metadata
-from sixfold.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.declaration.functions import ALL, NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.declaration.window_specs import Spec
 from sixfold.state import row_types, windows
-from sixfold.window_specs import Spec
 from sixfold_events import Event
 
 PLAIN_TABLE = "a table"

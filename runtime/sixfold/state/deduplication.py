@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterable
 
 from sixfold import errors
 from sixfold.bus.base import BusError, Record, Rows
-from sixfold.functions import SEEN_TABLE
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.declaration.functions import SEEN_TABLE
 from sixfold.state.table import TableReader
 from sixfold_events import cloudevents
 

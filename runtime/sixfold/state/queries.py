@@ -15,7 +15,7 @@ from sixfold import clock as clocks
 from sixfold import errors, row_codec
 from sixfold.bus.base import Bus
 from sixfold.bus.partitioner import select_partition
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.state import windows
 from sixfold.state.table import Table
 from sixfold_events import Event, models

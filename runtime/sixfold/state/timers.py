@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from sixfold.bus.base import Header, NewRecord, State
-from sixfold.functions import TIMERS_TABLE
+from sixfold.declaration.functions import TIMERS_TABLE
 
 TABLE = TIMERS_TABLE
 NAMED_PREFIX = "named/"

@@ -38,9 +38,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from sixfold import errors
+from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import RowValueError
 from sixfold.state.table import Table, TableReader, check_row_key
-from sixfold.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 
 __all__ = [
     "ClosedWindow",

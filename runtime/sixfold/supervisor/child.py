@@ -18,7 +18,7 @@ from typing import Any
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.backoff import Backoff
+from sixfold.concurrency.backoff import Backoff
 from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs

@@ -17,7 +17,7 @@ import msgspec
 import structlog
 
 from sixfold import errors, platform
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
 
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
 """`plan` adds the processes that are new since the start to the list, without starting them."""

@@ -17,10 +17,11 @@ from typing import Literal
 
 import msgspec
 
-from sixfold import bus, capability, errors, topic_plan, topics
+from sixfold import bus, capability, errors, topics
 from sixfold.capability import Format, FormatError
 from sixfold.catalog import SCHEMAS, Catalog, load_catalog
 from sixfold.files import json_checksum, private_files, state_file
+from sixfold.topics import plan as topic_plan
 from sixfold_events import DecodeError, avro, cloudevents
 
 FILE = "formats.json"

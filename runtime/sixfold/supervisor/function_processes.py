@@ -22,12 +22,12 @@ import structlog
 
 from sixfold import bus, platform
 from sixfold import clock as clocks
-from sixfold.functions import AnyFunction
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration.functions import AnyFunction
 from sixfold.supervisor import control, entrypoint, member_names, spawn
 from sixfold.supervisor.child import Child, ChildState
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
-from sixfold.waits import Wait
 from sixfold.worker import start_offsets
 
 DETACHED = "run"

@@ -15,8 +15,8 @@ import msgspec
 from sixfold import extras, services
 from sixfold.capability import Capability, load_services, resolve
 from sixfold.catalog import Catalog, load_functions
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import UsageError
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.services import Service
 from sixfold.supervisor import spawn

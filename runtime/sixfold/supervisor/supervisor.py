@@ -16,15 +16,16 @@ from typing import Protocol
 
 import structlog
 
-from sixfold import bus, clock_guard, credentials, errors, zones
+from sixfold import bus, clock_guard, errors, zones
 from sixfold import clock as clocks
+from sixfold.auth import credentials
 from sixfold.catalog import Catalog
+from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
 from sixfold.supervisor.child import Child, ChildEvent, RestartPolicy
 from sixfold.supervisor.control import ControlServer
 from sixfold.telemetry import logs
-from sixfold.waits import Wait
 from sixfold.worker import start_offsets
 
 NAME = "supervisor"

@@ -24,10 +24,10 @@ from typing import Any, Self, cast
 
 from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, BusUnavailableError, Consumer, NewRecord, Position, Record, TopicPartition
-from sixfold.context import BatchContext, Context
-from sixfold.functions import AnyFunction
+from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation.context import BatchContext, Context
 from sixfold.process import Process
 from sixfold.worker.settings import WorkerSettings
 from sixfold.worker.worker import Worker

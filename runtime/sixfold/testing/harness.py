@@ -34,11 +34,13 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 
 from sixfold import clock as clocks
-from sixfold import encryption, errors, hosting, key_by, publisher, request_reply, sync_client
+from sixfold import encryption, errors, publisher
 from sixfold.app import App, list_functions
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import NewRecord, Position, Record, TopicPartition, TopicSpec, UnknownTopicError
-from sixfold.functions import (
+from sixfold.client import async_client, hosting, sync_client
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import (
     INTERNAL_TOPIC_SUFFIXES,
     NAMED_TIMERS_TABLE,
     PROGRESS_TABLE,
@@ -50,8 +52,9 @@ from sixfold.functions import (
     format_callable,
     is_async,
 )
+from sixfold.declaration.topology import Topology
+from sixfold.invocation.resources import FunctionResources, ResourceError
 from sixfold.process import Process
-from sixfold.resources import FunctionResources, ResourceError
 from sixfold.schema_registry import announcements, resolver
 from sixfold.schema_registry.settings import RegistrySettings
 from sixfold.state import queries
@@ -59,7 +62,6 @@ from sixfold.state.rows import DECLARATION_KEY
 from sixfold.testing import simulation
 from sixfold.testing.faults import Chaos, Faults, InjectedCrashError
 from sixfold.topics import collect_required_topics, resolve_event_settings
-from sixfold.topology import Topology
 from sixfold.worker import runner
 from sixfold.worker.dead_letters import DeadLetter, parse_dead_letter
 from sixfold.worker.settings import DEFAULT, WorkerSettings
@@ -174,14 +176,14 @@ class ManualClock:
         self._boot_offset_s = -self._passed_s
 
 
-class _HarnessClient(request_reply.Client):
+class _HarnessClient(async_client.Client):
     """A client whose requests run inside the context manager `around_request()`."""
 
     def __init__(self, around_request: Callable[[], AbstractContextManager[None]], *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self._around_request = around_request
 
-    async def request(self, event: Any, *, timeout_s: float = request_reply.TIMEOUT_S) -> Any:
+    async def request(self, event: Any, *, timeout_s: float = async_client.TIMEOUT_S) -> Any:
         with self._around_request():
             return await super().request(event, timeout_s=timeout_s)
 
@@ -287,7 +289,7 @@ class Harness:
         self._schema_registry = schema_registry or RegistrySettings()
         schemas = resolver.SchemaResolver(self.process, self._schema_registry)
         self.process.resources.provide(resolver.open_schemas, schemas)
-        self.client: request_reply.Client = self._create_client(self.process, schemas, "/test")
+        self.client: async_client.Client = self._create_client(self.process, schemas, "/test")
         """Publishes, requests and reads tables as the client of an app does."""
         self._changed = asyncio.Event()
         self._changes = 0
@@ -432,7 +434,7 @@ class Harness:
         return self._handlers.get(function.name) == function.handler
 
     @contextlib.asynccontextmanager
-    async def open_client(self, spec: hosting.ClientSpec) -> AsyncIterator[request_reply.Client]:
+    async def open_client(self, spec: hosting.ClientSpec) -> AsyncIterator[async_client.Client]:
         """Opens an app's client on the bus of the harness, and creates its missing topics. Any event loop can call it."""
         async with contextlib.AsyncExitStack() as stack:
             bus = self.process.require_bus()
@@ -449,7 +451,7 @@ class Harness:
             stack.push_async_callback(schemas.close)
             yield await stack.enter_async_context(self._create_client(process, schemas, f"/apps/{spec.name}"))
 
-    def _create_client(self, process: Process, schemas: resolver.SchemaResolver, source: str) -> request_reply.Client:
+    def _create_client(self, process: Process, schemas: resolver.SchemaResolver, source: str) -> async_client.Client:
         loop = simulation.get_loop()
         return _HarnessClient(
             self._advance_during_request,
@@ -484,7 +486,7 @@ class Harness:
     def _check_functions(self) -> None:
         for run in self._runners:
             if run.bug is not None:
-                raise request_reply.FunctionStoppedError(f"the function {run.function.name} has stopped: {run.bug}")
+                raise async_client.FunctionStoppedError(f"the function {run.function.name} has stopped: {run.bug}")
 
     def start(self) -> None:
         """Starts the functions' workers. Needed only after `stop`."""

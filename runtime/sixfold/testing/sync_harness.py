@@ -8,8 +8,9 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from sixfold import errors, hosting, sync_client
-from sixfold.request_reply import Client
+from sixfold import errors
+from sixfold.client import hosting, sync_client
+from sixfold.client.async_client import Client
 from sixfold.telemetry import logs
 from sixfold.testing.harness import Harness
 

@@ -15,8 +15,8 @@ from typing import cast
 
 from sixfold import encryption, errors
 from sixfold.bus.base import BusError, Record
-from sixfold.context import BatchContext
-from sixfold.effects import BatchEffects, Effects
+from sixfold.invocation.context import BatchContext
+from sixfold.invocation.effects import BatchEffects, Effects
 from sixfold.schema_registry import resolver
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing

@@ -17,10 +17,11 @@ from typing import Any
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import errors, key_by, row_codec
+from sixfold import errors, row_codec
 from sixfold.bus import binding, reader
 from sixfold.bus.base import EARLIEST, Bus, Record, Start, TopicPartition
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.state import declarations, row_types, rows, timers, windows

@@ -42,7 +42,7 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
-from sixfold.rate_budget import RateBudget
+from sixfold.concurrency.rate_budget import RateBudget
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.dead_letters import FailureTopics
 from sixfold.worker.partition import CommitBatch, Partition, PartitionState

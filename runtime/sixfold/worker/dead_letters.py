@@ -31,7 +31,7 @@ from sixfold.bus.base import (
     TopicPartition,
     TopicSpec,
 )
-from sixfold.functions import AnyFunction, Function
+from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker import retry
 from sixfold.worker.handled_letters import HandledLetters, Mark

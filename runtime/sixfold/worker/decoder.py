@@ -28,10 +28,10 @@ from typing import Any
 
 import msgspec
 
-from sixfold import filters
 from sixfold.bus import binding
 from sixfold.bus.base import Record
-from sixfold.functions import BY_KEY_SUFFIX, AnyFunction
+from sixfold.declaration import filters
+from sixfold.declaration.functions import BY_KEY_SUFFIX, AnyFunction
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold_events import DecodeError, Event, Tombstone, avro, cloudevents, json_format, protobuf_format
 from sixfold_events.type_registry import TypeRegistry

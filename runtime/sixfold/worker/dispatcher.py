@@ -13,8 +13,8 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from sixfold.functions import AnyFunction
-from sixfold.key_by import KeyByFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.key_by import KeyByFunction
 from sixfold.process import Process
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import Counters

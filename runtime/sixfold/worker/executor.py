@@ -28,9 +28,9 @@ import structlog
 
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
-from sixfold.context import BatchContext, Context
-from sixfold.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
-from sixfold.functions import AnyFunction, Function
+from sixfold.declaration.functions import AnyFunction, Function
+from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
 from sixfold.process import Process
 from sixfold.state.timers import NAMED_PREFIX
 from sixfold.worker import handler_call

@@ -9,7 +9,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.sequencer import Sequencer

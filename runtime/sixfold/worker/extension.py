@@ -12,8 +12,8 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from sixfold.effects import Effects
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation.effects import Effects
 from sixfold.process import Process
 from sixfold.schema_registry import resolver
 from sixfold.telemetry.metrics import Counters

@@ -16,9 +16,10 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
 import msgspec
 
-from sixfold import pause, topics
+from sixfold import topics
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, Consumer, NewRecord, Record, TopicPartition
+from sixfold.worker import pause
 
 _CHECKPOINT_KEY = b"checkpoint"
 

@@ -14,11 +14,11 @@ from typing import Any
 import structlog
 
 from sixfold import errors
-from sixfold.context import BatchContext, Context
-from sixfold.effects import BatchEffects, Effects
-from sixfold.functions import AnyFunction, Hook, format_callable, is_async
-from sixfold.resources import FunctionResources
-from sixfold.sync_context import Portal, SyncBatchContext, SyncContext
+from sixfold.declaration.functions import AnyFunction, Hook, format_callable, is_async
+from sixfold.invocation.context import BatchContext, Context
+from sixfold.invocation.effects import BatchEffects, Effects
+from sixfold.invocation.resources import FunctionResources
+from sixfold.invocation.sync_context import Portal, SyncBatchContext, SyncContext
 from sixfold_events import Tombstone, is_event, is_event_class, models
 
 Submit = Callable[[Callable[[], Any]], futures.Future[Any]]

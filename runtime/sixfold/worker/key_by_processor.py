@@ -6,9 +6,10 @@ import contextlib
 import functools
 
 from sixfold import clock as clocks
-from sixfold import errors, key_by
+from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.effects import Effects
+from sixfold.declaration import key_by
+from sixfold.invocation.effects import Effects
 from sixfold.schema_registry import resolver
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.worker.executor import WorkerSlot

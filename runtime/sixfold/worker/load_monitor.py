@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import TopicPartition
-from sixfold.pause import PauseReader
 from sixfold.process import Process
 from sixfold.worker.load import Idle, Load
+from sixfold.worker.pause import PauseReader
 from sixfold.worker.runner import FunctionRunner, RunningFunctions
 
 INTERVAL_S = 1.0

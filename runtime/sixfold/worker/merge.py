@@ -34,7 +34,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, Record, TopicSpec, UnknownTopicError
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.worker.fetcher import Fetcher
 from sixfold.worker.partition import Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, Submit, to_queued

@@ -18,7 +18,7 @@ from sixfold import clock as clocks
 from sixfold import origin
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Record, Rows, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.partition import Partition
 from sixfold.worker.queues import QueuedRecord

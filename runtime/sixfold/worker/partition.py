@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 from sixfold import errors
 from sixfold.bus import offset_metadata, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record, Rows, State, TopicPartition, TopicSpec
-from sixfold.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SEEN_TABLE, AnyFunction
+from sixfold.declaration.functions import NAMED_TIMERS_TABLE, PROGRESS_TABLE, SEEN_TABLE, AnyFunction
 from sixfold.state import timers
 from sixfold.state.copartitioning import Copartitioning
 from sixfold.state.expiry import Expiry

@@ -16,12 +16,13 @@ from typing import NamedTuple
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import encryption, errors, request_reply, tracebacks
+from sixfold import encryption, errors, tracebacks
 from sixfold.bus import base, binding, validation
 from sixfold.bus.base import ROW_BYTES_MAX, NewRecord, Record
-from sixfold.effects import Effects
-from sixfold.functions import AnyFunction
-from sixfold.key_by import KeyByFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.key_by import KeyByFunction
+from sixfold.invocation import request_reply
+from sixfold.invocation.effects import Effects
 from sixfold.process import Process
 from sixfold.state import deduplication, timers
 from sixfold.state.journal import Journal

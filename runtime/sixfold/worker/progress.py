@@ -16,7 +16,7 @@ from sixfold import errors, origin
 from sixfold.bus import binding, offset_metadata, reader
 from sixfold.bus.base import Bus, Record, TopicPartition
 from sixfold.bus.offset_metadata import Range
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.worker.changes import IncompatibleChangeError
 from sixfold.worker.event_time.partition import PartitionCheckpoint, build_sort_key
 from sixfold.worker.event_time.sequencer import Checkpoint

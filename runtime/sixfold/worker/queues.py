@@ -22,7 +22,7 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold.bus.base import Record
-from sixfold.functions import Batch, Ordering
+from sixfold.declaration.functions import Batch, Ordering
 from sixfold.worker.partition import Partition, PartitionState, estimate_backlog_bytes
 
 QUEUES_PER_SLOT = 16

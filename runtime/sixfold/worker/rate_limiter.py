@@ -28,7 +28,7 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.partition import Partition
 from sixfold.worker.rate_schedule import ROUNDING_S, Claim, Permits, Schedule

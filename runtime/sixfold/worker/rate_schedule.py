@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from sixfold import clock as clocks
-from sixfold import rates
+from sixfold.declaration import rates
 
 EXPIRY_S = 0.3
 """A permit expires this long after its time, so an idle or suspended worker saves up no burst."""

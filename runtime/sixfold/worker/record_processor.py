@@ -10,7 +10,7 @@ import functools
 from typing import Any
 
 from sixfold import encryption, errors
-from sixfold.effects import Effects
+from sixfold.invocation.effects import Effects
 from sixfold.schema_registry import resolver
 from sixfold.state.table import RowKeyError, classify_row_key_error
 from sixfold.telemetry import tracing

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from sixfold import errors
-from sixfold.backoff import Backoff
 from sixfold.bus.base import NewRecord, Record
-from sixfold.functions import AnyFunction, Breaker, Retry
+from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration.functions import AnyFunction, Breaker, Retry
 from sixfold.state import timers
 from sixfold_events import DecodeError
 

@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Self
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, key_by, platform, publisher, topic_checks, topics, tracebacks, zones
-from sixfold.backoff import Backoff
+from sixfold import errors, platform, publisher, topics, tracebacks, zones
 from sixfold.bus.base import (
     Bus,
     BusError,
@@ -33,16 +32,19 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
-from sixfold.functions import AnyFunction
-from sixfold.pause import PausedError, PauseReader
+from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
+from sixfold.invocation.resources import open_resources
 from sixfold.process import REPLACED_CODE, Process, tune_gc
-from sixfold.resources import open_resources
 from sixfold.schema_registry.resolver import open_schemas
 from sixfold.state import journal
 from sixfold.state.journal import Journal
 from sixfold.telemetry.metrics import BATCH_BOUNDS, BOUNDS_S, CANARY_INTERVAL_S, HEARTBEAT_S, INTERVAL_S, Counters
-from sixfold.topology import Topology
+from sixfold.topics import checks as topic_checks
 from sixfold.worker import retry, start_offsets, topic_monitor
+from sixfold.worker.pause import PausedError, PauseReader
 from sixfold.worker.settings import DEFAULT, WorkerSettings
 from sixfold.worker.worker import STUCK_CHECKS, StuckError, Watchdog, Worker
 from sixfold_events import Event

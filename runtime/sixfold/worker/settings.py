@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from sixfold import errors
-from sixfold.backoff import Backoff
 from sixfold.bus.base import ANY_PARTITION, Placement
+from sixfold.concurrency.backoff import Backoff
 from sixfold.state import row_cache
 
 if TYPE_CHECKING:
-    from sixfold.functions import Batch
+    from sixfold.declaration.functions import Batch
     from sixfold.worker.start_offsets import StartOffsets
 
 STOP_VARIABLE = "SIXFOLD_STOP_TIMEOUT"

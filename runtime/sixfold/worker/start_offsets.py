@@ -8,10 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import key_by, topics
+from sixfold import topics
 from sixfold.bus.base import LATEST, Bus, TopicPartition
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
-from sixfold.functions import AnyFunction
 from sixfold.state import journal
 
 StartOffsets = tuple[tuple[TopicPartition, int], ...]

@@ -10,10 +10,10 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from sixfold import key_by
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Consumer, FencedError, TopicPartition
-from sixfold.functions import PROGRESS_TABLE, AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import PROGRESS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.state import declarations
 from sixfold.worker import progress

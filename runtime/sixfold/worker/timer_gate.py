@@ -5,7 +5,7 @@ from __future__ import annotations
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.event_time.rounds import UpstreamMonitor
 

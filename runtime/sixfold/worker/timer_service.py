@@ -9,9 +9,10 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import publisher, schedule, topics
+from sixfold import publisher, topics
 from sixfold.bus.base import BusUnavailableError, FencedError, NewRecord, State, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.declaration import schedule
+from sixfold.declaration.functions import AnyFunction
 from sixfold.state import timers
 from sixfold.state.timers import TICK
 from sixfold.telemetry.metrics import Counters

@@ -12,10 +12,11 @@ from collections.abc import Collection, Iterable, Sequence
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import topic_checks, topics
+from sixfold import topics
 from sixfold.bus.base import Bus, BusUnavailableError, TopicSpec
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
+from sixfold.topics import checks as topic_checks
 
 TOPICS_PER_INTERVAL = 64
 """The interval between lists of all topics grows by `topics_s` for each this many, so the traffic stays the same."""

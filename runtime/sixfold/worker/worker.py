@@ -32,8 +32,7 @@ from sixfold.bus.base import (
     TopicSpec,
     UnknownTopicError,
 )
-from sixfold.functions import INTERNAL_TABLES, AnyFunction
-from sixfold.pause import PausedError, PauseReader
+from sixfold.declaration.functions import INTERNAL_TABLES, AnyFunction
 from sixfold.process import Process
 from sixfold.state.copartitioning import Copartitioning, CopartitioningError
 from sixfold.state.deduplication import Deduplicator
@@ -53,6 +52,7 @@ from sixfold.worker.fetcher import Fetcher, FetchLock
 from sixfold.worker.merge import Merger, select_merged_topics
 from sixfold.worker.origins import OriginPartition, stamp_serially
 from sixfold.worker.partition import OutputValidator, Partition, PartitionState
+from sixfold.worker.pause import PausedError, PauseReader
 from sixfold.worker.queues import QueuedRecord, to_queued
 from sixfold.worker.rate_limiter import RateLimiter
 from sixfold.worker.row_locks import LockingPartition

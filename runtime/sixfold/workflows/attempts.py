@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 import structlog
 
 from sixfold import errors, tracebacks
-from sixfold.functions import is_async
+from sixfold.declaration.functions import is_async
+from sixfold.invocation.resources import FunctionResources
+from sixfold.invocation.sync_context import Portal
 from sixfold.process import Process
-from sixfold.resources import FunctionResources
-from sixfold.sync_context import Portal
 from sixfold.worker import handler_call, retry
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.extension import WorkerParts

@@ -9,7 +9,7 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import row_codec
 from sixfold.bus.base import Bus
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
 from sixfold.workflows import history, store, stored_values
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold.workflows.execution import Execution

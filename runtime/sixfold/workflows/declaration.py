@@ -14,9 +14,18 @@ from typing import Any, Generic, Never, ParamSpec, TypeVar
 
 import msgspec.inspect
 
-from sixfold import errors, filters, functions, handler_types, row_codec
+from sixfold import errors, row_codec
 from sixfold.bus.base import Start
-from sixfold.functions import FunctionDefinitionError, Hook, Opener, Retry, StartName, format_callable, to_tuple
+from sixfold.declaration import filters, functions, handler_types
+from sixfold.declaration.functions import (
+    FunctionDefinitionError,
+    Hook,
+    Opener,
+    Retry,
+    StartName,
+    format_callable,
+    to_tuple,
+)
 from sixfold.workflows import determinism, stored_values, value_types
 from sixfold.workflows.failures import StuckError
 from sixfold.workflows.history import VALUE_BYTES_MAX

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from sixfold import errors
 from sixfold.bus.base import EARLIEST
-from sixfold.functions import AnyFunction, Function, Retry
+from sixfold.declaration.functions import AnyFunction, Function, Retry
 from sixfold.workflows import inbox, store
 from sixfold.workflows.declaration import AnyWorkflow
 from sixfold_events import Event
 
 if TYPE_CHECKING:
-    from sixfold.context import Context
+    from sixfold.invocation.context import Context
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import BusError
-from sixfold.effects import Effects
+from sixfold.invocation.effects import Effects
 from sixfold.worker.executor import WorkerSlot
 from sixfold.worker.extension import Encode, WorkerParts
 from sixfold.worker.partition import Partition, PartitionState

@@ -14,7 +14,7 @@ import msgspec
 import structlog
 
 from sixfold import errors, row_codec
-from sixfold.functions import format_callable
+from sixfold.declaration.functions import format_callable
 from sixfold.workflows import compensation, failures, stored_values
 from sixfold.workflows.checksum import compute_checksums
 from sixfold.workflows.declaration import AnyStep, AnyWorkflow, Workflow, encode_any_value, encode_value

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import msgspec
 import structlog
 
-from sixfold.context import AsyncResources
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation.context import AsyncResources
+from sixfold.invocation.sync_context import Portal, SyncResources
 from sixfold.process import Process
-from sixfold.sync_context import Portal, SyncResources
 from sixfold_events import cloudevents
 
 if TYPE_CHECKING:

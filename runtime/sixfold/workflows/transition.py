@@ -13,9 +13,9 @@ from collections import Counter, deque
 import msgspec
 import structlog
 
-from sixfold.context import Context
-from sixfold.effects import Effects
-from sixfold.functions import Retry
+from sixfold.declaration.functions import Retry
+from sixfold.invocation.context import Context
+from sixfold.invocation.effects import Effects
 from sixfold.state.table import Table
 from sixfold.state.timer_store import NEAR_MS
 from sixfold.worker import retry

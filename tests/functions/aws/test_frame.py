@@ -14,11 +14,11 @@ from sixfold.errors import SixfoldError, UsageError
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import IamCallRecorded
-from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy.api.request import Locks, Request
 from sixfold_functions.deploy.api.service import CLOUDWATCH, CODEDEPLOY
 from sixfold_functions.git.api.service import CODECOMMIT
+from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws import paging
+from sixfold_functions.shared.aws import paging
 
 
 def select(names: str, token: str | None, scope: str = "letters") -> paging.Page[str]:

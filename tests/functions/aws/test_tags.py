@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
+from sixfold_functions.shared.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 
 RULES = TagRules(
     reserved_key=ErrorTemplate("Reserved", "{key}"),

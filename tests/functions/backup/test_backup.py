@@ -48,10 +48,10 @@ from sixfold_functions.backup.errors import BackupError, DamagedError
 from sixfold_functions.git.client import GitRepositories, git
 from sixfold_functions.git.push_events import PushEventPublisher
 from sixfold_functions.kms import handlers
-from sixfold_functions.root_key import file_format, root_key
-from sixfold_functions.root_key.seals.seal import UnsealSecret
-from sixfold_functions.root_key.vault import Vault
 from sixfold_functions.serverless.build import installation
+from sixfold_functions.shared.root_key import file_format, root_key
+from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
+from sixfold_functions.shared.root_key.vault import Vault
 from sixfold_functions.volume.protocol import placement
 
 PASSPHRASE = "a passphrase for the backup"

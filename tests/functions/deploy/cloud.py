@@ -21,7 +21,7 @@ from tests.clients.cases import REGION, Account
 from tests.functions.deploy.local_system import System, hooks, run_deploy
 from tests.support.waiting import eventually_sync
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files.content_store import Owner
 from sixfold_functions.deploy import model, owners, settings
 from sixfold_functions.deploy.revision import sources

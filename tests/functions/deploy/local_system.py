@@ -21,7 +21,7 @@ from tests.support.system import GatewayServer, run_system
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.capability import Capability
 from sixfold.files import content_store, system_file
 from sixfold.process import Process

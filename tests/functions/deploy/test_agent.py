@@ -476,12 +476,14 @@ async def test_the_agent_waits_with_a_small_part_of_the_standard_library_and_the
         "sixfold_functions",
     }
     assert {name for name in loaded if name.startswith("sixfold.")} == {
-        "sixfold.backoff",
+        "sixfold.auth",
+        "sixfold.auth.sigv4",
+        "sixfold.concurrency",
+        "sixfold.concurrency.backoff",
         "sixfold.errors",
         "sixfold.files",
         "sixfold.files.json_checksum",
         "sixfold.platform",
-        "sixfold.sigv4",
     }
 
 

@@ -23,7 +23,7 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync, wait_for_next_ms
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.gateway.aws import service as models
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.deploy import catalog, owners, registration

@@ -17,7 +17,7 @@ from tests.runtime.cli.commands import Sixfold, running
 from tests.support.checkout import Checkout
 from tests.support.waiting import eventually
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold_events.types.deploy import DeploymentFinished
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.cli import progress

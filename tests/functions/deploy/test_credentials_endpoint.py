@@ -27,7 +27,7 @@ from tests.support.records import read_all
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import credentials as tokens
+from sixfold.auth import credentials as tokens
 from sixfold_functions.deploy import registration
 from sixfold_functions.deploy.agent import login
 from sixfold_functions.iam.capability import capability as identity

@@ -17,10 +17,10 @@ from tests.support import leftovers, users
 from tests.support.waiting import eventually
 
 from sixfold.errors import SixfoldError
-from sixfold_functions import sandbox
 from sixfold_functions.deploy.agent import hook_script
 from sixfold_functions.deploy.agent.service import get_instance_directory
 from sixfold_functions.deploy.agent.state_directory import StateDirectory
+from sixfold_functions.shared import sandbox
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("bwrap")]
 

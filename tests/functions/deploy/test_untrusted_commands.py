@@ -17,7 +17,7 @@ from tests.functions.deploy.local_system import System, hooks, run_deploy
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.publisher import Publisher
 from sixfold_events.types.deploy import AgentSeen, DeploymentStepReported
 from sixfold_functions.deploy import registration, routes, signed_command

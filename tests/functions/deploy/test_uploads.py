@@ -22,9 +22,9 @@ from tests.functions.deploy.cloud import Cloud, Json, rejection, unique
 from tests.functions.deploy.local_system import hooks, write_files
 from tests.support.pages import ROOT, Page
 
-from sixfold import garbage_collection
 from sixfold.gateway.aws import s3 as wire
 from sixfold.gateway.problems import Problem
+from sixfold.operations import garbage_collection
 from sixfold_functions.deploy import catalog, model, retention
 from sixfold_functions.deploy.api import s3 as api
 from sixfold_functions.deploy.capability import capability

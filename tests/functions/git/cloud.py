@@ -17,7 +17,7 @@ from tests.functions.deploy.local_system import run_deploy
 from tests.functions.git.git_client import Git
 from tests.support import lambda_handlers
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.aws_lambda import lambda_function
 from sixfold.capability import Capability
 from sixfold.catalog import LAMBDA

@@ -17,7 +17,7 @@ from unittest import mock
 from tests.support.checkout import ROOT
 from tests.support.system import run_gateway
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus import open_bus, reader
 from sixfold.bus.base import Bus, TopicPartition, TopicSpec
 from sixfold.capability import Capability

@@ -13,7 +13,7 @@ from tests.functions.git import test_sizes
 from tests.functions.git.cloud import Cloud
 from tests.runtime.cli.commands import Sixfold
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_functions.git import catalog
 from sixfold_functions.git.review.entries import PULL_REQUESTS

@@ -26,7 +26,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 from typer.testing import CliRunner
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.cli.main import app
 from sixfold.gateway_client import Signature
 from sixfold.publisher import Publisher

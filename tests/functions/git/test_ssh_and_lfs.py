@@ -37,12 +37,12 @@ from sixfold.files import system_file
 from sixfold.files.content_store import Owner
 from sixfold.gateway import login_limit
 from sixfold_events.types.git import NO_COMMIT, GitPushed
-from sixfold_functions.catalog import Kind
 from sixfold_functions.git import catalog, settings
 from sixfold_functions.git.capability import capability
 from sixfold_functions.git.client import GitRepositories, LfsObjectError
 from sixfold_functions.git.review.entries import PROTECTIONS, Protection, RepositoryProtections
 from sixfold_functions.git.transport import ssh_access
+from sixfold_functions.shared.catalog import Kind
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.needs("git-lfs", "ssh")]
 both_ways = pytest.mark.parametrize("way", ["http", "ssh"])

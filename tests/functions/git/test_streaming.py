@@ -18,7 +18,7 @@ from tests.support import leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus.base import Bus
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.git.settings import MIB, GitSettings

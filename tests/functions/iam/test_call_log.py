@@ -13,7 +13,7 @@ from tests.support import buses
 from tests.support.records import read_all
 
 from sixfold import clock as clocks
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus.base import TopicSpec
 from sixfold.catalog import Catalog
 from sixfold.gateway.app import create_app
@@ -27,7 +27,7 @@ from sixfold_functions.iam import admin, api_call, development_issuer
 from sixfold_functions.iam.capability import capability as identity_capability
 from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.iam.topics import topics
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import root_key
 
 ASSUME = {
     "Action": "AssumeRoleWithWebIdentity",

@@ -23,7 +23,7 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_functions.iam import client as iam
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.directory import read_directory
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.shared.policy import condition_keys
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 SESSION = botocore.session.Session()

@@ -23,7 +23,7 @@ from tests.support.http_clients import NO_CERTIFICATES
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import credentials as files
+from sixfold.auth import credentials as files
 from sixfold_functions.iam import development_issuer
 from sixfold_functions.iam.client import format_role_arn
 

@@ -38,7 +38,7 @@ from sixfold_functions.git import credential_helper, settings
 from sixfold_functions.iam.directory import read_directory
 from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.capability import capability as pipelines
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.shared.policy import condition_keys
 
 ACCOUNT, ADDRESS = "000000000000", "127.0.0.1"
 SERVICES = ("cloudwatch", "codecommit", "codedeploy", "codepipeline", "iam", "kms", "sts")

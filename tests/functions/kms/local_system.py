@@ -20,11 +20,11 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus.base import Bus, Record
 from sixfold.capability import Capability
 from sixfold.catalog import LAMBDA
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold.topics import TICKS

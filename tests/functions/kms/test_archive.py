@@ -27,8 +27,8 @@ from tests.support.waiting import eventually
 from sixfold import Batch, publisher
 from sixfold.bus.base import BusUnavailableError, NewRecord
 from sixfold.catalog import Catalog
+from sixfold.declaration.functions import AnyFunction
 from sixfold.files import private_files
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold_events import Event
 from sixfold_events.types.kms import AuditRecordAppended
@@ -38,7 +38,7 @@ from sixfold_functions.kms import handlers
 from sixfold_functions.kms.audit import archiver, checkpoints, checks, entries, merkle, segments, trail
 from sixfold_functions.kms.audit.segments import ArchiveError
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import root_key
 
 CHAINS = ("kms.calls-0", "iam.calls-0", "kms.requests-1")
 SEGMENT_BYTES = 3000

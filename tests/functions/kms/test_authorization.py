@@ -11,7 +11,7 @@ from tests.functions.kms.test_operations import ALLOWED, DENIED, ROLE, SILENT, K
 
 from sixfold_functions.kms.condition_keys import REQUEST_CONDITION_KEYS, build_spec_condition_keys
 from sixfold_functions.kms.operations import keys
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.shared.policy import condition_keys
 
 CALLER = caller("r", ALLOWED)
 GRANT: dict[str, Any] = {"GranteePrincipal": f"{ROLE}/other", "Operations": ["Decrypt", "Encrypt"]}

@@ -18,7 +18,7 @@ from tests.support.waiting import DEADLINE_S, eventually
 
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import checkpoints, entries, merkle
-from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.shared.root_key.vault import open_vault
 
 SIZE_MAX = 17
 LEAVES = [merkle.hash_leaf(b"leaf %d" % number) for number in range(SIZE_MAX)]

@@ -30,10 +30,10 @@ from sixfold_functions.iam.client import Credentials, fetch_operator_credentials
 from sixfold_functions.kms.audit import cli as audit_cli
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.client import KmsError, open_vault
-from sixfold_functions.root_key import root_key, unseal_secrets
-from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
-from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
-from sixfold_functions.root_key.seals.seal import UnsealSecret
+from sixfold_functions.shared.root_key import root_key, unseal_secrets
+from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
+from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
+from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 
 
 @pytest.fixture
@@ -274,7 +274,7 @@ KILLED = """
 import contextlib, io, itertools, os, pathlib, signal, sys
 from sixfold.cli import main
 from sixfold_functions.kms.cli import root_key as _
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import root_key
 def dies_before(call):
     def called(*arguments, **named):
         global left

@@ -23,7 +23,7 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, BusUnavailableError
 from sixfold.catalog import Catalog

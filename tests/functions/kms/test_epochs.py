@@ -28,9 +28,9 @@ from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.client import KmsError
 from sixfold_functions.kms.crypto import ciphertext
 from sixfold_functions.kms.operations import lifecycle
-from sixfold_functions.root_key import file_format, root_key, vault
-from sixfold_functions.root_key.file_format import PlaintextHeader
-from sixfold_functions.root_key.seals.seal import UnsealSecret
+from sixfold_functions.shared.root_key import file_format, root_key, vault
+from sixfold_functions.shared.root_key.file_format import PlaintextHeader
+from sixfold_functions.shared.root_key.seals.seal import UnsealSecret
 
 CONTEXT = {"topic": "payments"}
 HOUR_S = 3600

@@ -21,12 +21,11 @@ from tests.support.system import run_workers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function
+from sixfold import App, BatchContext, Context, Event, Field, Publisher, encryption, function, user_code
 from sixfold.bus.base import Record
-from sixfold.cli import user_code
+from sixfold.declaration.functions import Batch
 from sixfold.errors import DeclarationError
 from sixfold.files import system_file
-from sixfold.functions import Batch
 from sixfold.process import Process
 from sixfold.testing.harness import LocalKeys
 from sixfold.worker import runner

@@ -19,8 +19,8 @@ from sixfold_functions.kms.call import Call, Caller, Change, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.decision_cache import DecisionCache
 from sixfold_functions.kms.operations import lifecycle, table
-from sixfold_functions.policy import document
-from sixfold_functions.root_key import file_format
+from sixfold_functions.shared.policy import document
+from sixfold_functions.shared.root_key import file_format
 
 NOW_MS = 1_790_000_000_000
 DAY_MS = lifecycle.DAY_MS

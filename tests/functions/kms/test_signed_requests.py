@@ -16,8 +16,8 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyRequested
 from sixfold_functions.kms import aws_json, key_store, signed_requests
 from sixfold_functions.kms.call import Caller, OperationContext, Outcome
-from sixfold_functions.policy import document
-from sixfold_functions.root_key import file_format
+from sixfold_functions.shared.policy import document
+from sixfold_functions.shared.root_key import file_format
 
 RECIPIENT = X25519PrivateKey.from_private_bytes(b"r" * 32)
 CONTEXT = {"topic": "payments"}

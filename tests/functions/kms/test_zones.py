@@ -14,14 +14,15 @@ from tests.functions.kms.test_operations import NOW_MS, Kms
 from tests.support import buses
 from typer.testing import CliRunner
 
-from sixfold import credentials, errors, zones
+from sixfold import errors, zones
+from sixfold.auth import credentials
 from sixfold.cli.main import app
 from sixfold.clock import SystemClock
 from sixfold.process import Process
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.operations import lifecycle
-from sixfold_functions.root_key import file_format, replication, root_key, sync, vault
-from sixfold_functions.root_key.root_key import Cost, RootKeyError
+from sixfold_functions.shared.root_key import file_format, replication, root_key, sync, vault
+from sixfold_functions.shared.root_key.root_key import Cost, RootKeyError
 
 SECRET = b"s" * 32
 HOUR_MS = 3_600_000

@@ -9,8 +9,8 @@ from tests.conftest import missing
 from tests.functions.mysql import databases
 from tests.runtime.cli import commands
 
-from sixfold_functions import debian
 from sixfold_functions.mysql import engine
+from sixfold_functions.shared import debian
 
 
 @pytest.fixture(scope="session")

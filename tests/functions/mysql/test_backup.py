@@ -24,10 +24,10 @@ from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import private_files
 from sixfold.process import Process
-from sixfold_functions import debian
 from sixfold_functions.mysql.backup import snapshots
 from sixfold_functions.mysql.replication import binlog
-from sixfold_functions.root_key import unseal_secrets
+from sixfold_functions.shared import debian
+from sixfold_functions.shared.root_key import unseal_secrets
 from sixfold_functions.volume import client as volumes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

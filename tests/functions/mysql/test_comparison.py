@@ -20,7 +20,6 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
 from sixfold import clock as clocks
-from sixfold_functions import debian
 from sixfold_functions.mysql.comparison import catalog
 from sixfold_functions.mysql.comparison import primary as comparison
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
@@ -30,6 +29,7 @@ from sixfold_functions.mysql.errors import ApplyError, DivergedError, PositionEr
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
+from sixfold_functions.shared import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.integrity]
 KEYS = Keys(bytes(32))

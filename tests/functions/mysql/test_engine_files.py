@@ -9,9 +9,9 @@ import pytest
 
 from sixfold import clock as clocks
 from sixfold import platform
-from sixfold_functions import debian
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.keys import Keys
+from sixfold_functions.shared import debian
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])

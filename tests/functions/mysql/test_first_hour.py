@@ -32,12 +32,12 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import system_file
-from sixfold_functions import debian
 from sixfold_functions.mysql import accounts, time_zones
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
 from sixfold_functions.mysql.replication import protocol
+from sixfold_functions.shared import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 BERLIN = "SELECT CONVERT_TZ('2030-07-01 12:00', 'UTC', 'Europe/Berlin')"

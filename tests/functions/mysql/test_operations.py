@@ -19,9 +19,9 @@ from tests.support.pages import Page
 from tests.support.waiting import eventually_sync
 
 from sixfold.clock import SystemClock
-from sixfold_functions import debian
 from sixfold_functions.mysql import engine, scheduler, settings
 from sixfold_functions.mysql.keys import Keys
+from sixfold_functions.shared import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
 

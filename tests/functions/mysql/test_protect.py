@@ -22,10 +22,10 @@ from tests.support.pages import ROOT, Page
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold_functions import debian
 from sixfold_functions.mysql import protect
 from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
+from sixfold_functions.shared import debian
 
 PAGE = Page(ROOT / "docs/services/mysql-protect.md")
 PASSWORD = 'a "secret" #1 \\n'

@@ -13,9 +13,9 @@ from tests.support import trixie
 from tests.support.waiting import eventually_sync
 
 from sixfold import clock
-from sixfold_functions import debian
 from sixfold_functions.mysql import versions
 from sixfold_functions.mysql.errors import VersionError
+from sixfold_functions.shared import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.integrity]
 

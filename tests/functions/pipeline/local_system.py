@@ -11,11 +11,11 @@ from typing import Self
 from tests.functions.deploy.cloud import Json, policy
 from tests.functions.git.git_client import Git
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.capability import discover
 from sixfold.catalog import load_events
 from sixfold.clock import SystemClock
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.testing import Harness
 from sixfold_events.types.iam import RoleDefined
 from sixfold_functions.deploy import topics as deploy_topics

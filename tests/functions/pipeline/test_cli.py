@@ -19,7 +19,7 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.tree import run_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway_client import Signature
 

@@ -27,12 +27,12 @@ from sixfold_events import Event
 from sixfold_events.types.git import NO_COMMIT, CommitStatusPosted, GitPushed, PullRequestChanged
 from sixfold_events.types.iam import IamCallRecorded
 from sixfold_events.types.pipeline import RemoteChanged
-from sixfold_functions.aws import frame
 from sixfold_functions.git import catalog as git_catalog
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, handlers, triggers
 from sixfold_functions.pipeline.api import connections
 from sixfold_functions.pipeline.api.service import CODEPIPELINE
+from sixfold_functions.shared.aws import frame
 
 pytestmark = pytest.mark.slow
 

@@ -19,11 +19,11 @@ from tests.functions.deploy.local_system import build_request, hooks, write_file
 from tests.functions.pipeline.local_system import FUNCTIONS, World
 from tests.support.waiting import eventually
 
-from sixfold import garbage_collection
 from sixfold.bus import NewRecord
 from sixfold.catalog import load_catalog
 from sixfold.files.content_store import Owner
 from sixfold.gateway.app import create_app
+from sixfold.operations import garbage_collection
 from sixfold.process import IncompleteViewError
 from sixfold.testing import ManualClock
 from sixfold_events.types.deploy import AgentCommandIssued, DeploymentChanged, DeploymentStepReported, Step

@@ -11,7 +11,7 @@ from tests.clients.cases import REGION, Account
 from tests.functions.deploy.cloud import rejection, unique
 from tests.functions.pipeline.cloud import Cloud, action, stage
 
-from sixfold import credentials
+from sixfold.auth import credentials
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sixfold_functions.policy import conditions, explain, wildcards
-from sixfold_functions.policy import document as policy
+from sixfold_functions.shared.policy import conditions, explain, wildcards
+from sixfold_functions.shared.policy import document as policy
 
 # The second engine reads the JSON document again for each question, and shares no code with ours. It is written from the
 # AWS IAM User Guide ("Policy evaluation logic", "IAM JSON policy elements: Condition operators", "Multivalued context

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from sixfold_functions.policy import conditions, trust_policy
-from sixfold_functions.policy import document as policy
-from sixfold_functions.policy.conditions import Condition
+from sixfold_functions.shared.policy import conditions, trust_policy
+from sixfold_functions.shared.policy import document as policy
+from sixfold_functions.shared.policy.conditions import Condition
 
 ISSUER = "https://login.example.com"
 

@@ -17,7 +17,7 @@ from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_functions.kms import engine
 from sixfold_functions.kms.crypto import self_tests
-from sixfold_functions.root_key import root_key, vault
+from sixfold_functions.shared.root_key import root_key, vault
 
 CHEAP = root_key.Cost(memory_kib=64, iterations=1, lanes=1)
 PASSPHRASE = "correct horse battery"
@@ -137,7 +137,7 @@ def test_a_process_that_opens_the_root_key_leaves_no_core(tmp_path: Path) -> Non
 import asyncio, ctypes, pathlib, resource, sys
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions.root_key import vault
+from sixfold_functions.shared.root_key import vault
 async def main(directory):
     opened = await vault.open_vault(Process(name="test", data_dir=pathlib.Path(directory), registry=TypeRegistry([])))
     await opened.close()

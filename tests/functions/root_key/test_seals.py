@@ -16,12 +16,12 @@ from tests.support import programs
 from tests.support.waiting import eventually
 
 from sixfold.clock import SystemClock
-from sixfold_functions.root_key import root_key, seals, vault
-from sixfold_functions.root_key.seals import pkcs11_process
-from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
-from sixfold_functions.root_key.seals.passphrase import Cost, PassphraseSeal
-from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
-from sixfold_functions.root_key.seals.seal import RootKeyError, Seal, SealedError, UnsealSecret
+from sixfold_functions.shared.root_key import root_key, seals, vault
+from sixfold_functions.shared.root_key.seals import pkcs11_process
+from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
+from sixfold_functions.shared.root_key.seals.passphrase import Cost, PassphraseSeal
+from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
+from sixfold_functions.shared.root_key.seals.seal import RootKeyError, Seal, SealedError, UnsealSecret
 
 CONTENT, AAD = b"every other key" * 40, b"what the file says in clear"
 PASSPHRASE, PIN = "correct horse battery", "482915"

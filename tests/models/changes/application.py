@@ -10,7 +10,7 @@ import msgspec
 from tests.models.changes.programs import Program, Version
 
 from sixfold import Batch, BatchContext, Context, Event, Retry, TemporaryError, Tumbling, function
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 
 BASE = 3
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from sixfold.functions import Delivery, Mode, Ordering
+from sixfold.declaration.functions import Delivery, Mode, Ordering
 
 EVENTS_MAX = 32
 """An event adds 3 to the power of its number, and a float must hold the sum exactly."""

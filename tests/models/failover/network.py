@@ -13,8 +13,8 @@ from typing import Any, Self
 
 from tests.models.failover.scheduler import Signal, Switch
 
-from sixfold.backoff import Backoff
 from sixfold.bus.base import BusUnavailableError
+from sixfold.concurrency.backoff import Backoff
 from sixfold_events import Event
 from sixfold_functions.volume import client as volumes
 from sixfold_functions.volume.writer import takeover

@@ -19,12 +19,11 @@ from tests.support.handler_messages import FILE, read_messages
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import Batch, Retry, platform
+from sixfold import Batch, Retry, platform, user_code
 from sixfold.aws_lambda import LambdaFunction, bootstrap, handler, invoke, lambda_function
 from sixfold.bus import NewRecord, Record, TopicSpec
-from sixfold.cli import user_code
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
-from sixfold.functions import FunctionDefinitionError
 from sixfold.process import Process
 from sixfold.testing import Harness
 from sixfold.worker.dead_letters import DeadLetter

@@ -23,8 +23,8 @@ from sixfold import bus
 from sixfold.cli import main
 from sixfold.clock import Clock
 from sixfold.telemetry import logs
-from sixfold_functions.root_key import root_key
-from sixfold_functions.root_key.seals import key_file, seal
+from sixfold_functions.shared.root_key import root_key
+from sixfold_functions.shared.root_key.seals import key_file, seal
 
 ORDER = '{"order_id": "o-1", "amount_cents": 5}'
 ORDERS = '''

@@ -19,8 +19,8 @@ from sixfold.aws_lambda import lambda_function
 from sixfold.bus import changelog_topics
 from sixfold.bus.base import TopicPartition, TopicSpec
 from sixfold.bus.kafka import transactions
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import asyncapi, kafka_acls
-from sixfold.functions import AnyFunction
 from sixfold.schema_registry.settings import Identifier, RegistrySettings, SubjectStrategy
 from sixfold_events import Event
 from sixfold_events.types.git import GitPushed

@@ -19,9 +19,9 @@ from tests.runtime.cli.commands import ORDER, ORDERS, Sixfold, read_until
 from tests.support import commandline, disks
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import bus
+from sixfold import bus, user_code
 from sixfold.catalog import load_catalog
-from sixfold.cli import base, main, output, user_code
+from sixfold.cli import base, main, output
 from sixfold.files import system_file
 
 SLOW = {
@@ -35,7 +35,7 @@ SLOW = {
     "fastavro": "encoding of events",
     "httpx": "requests to the gateway",
     "pygments": "tracebacks in colours",
-    "sixfold.sigv4": "signatures of requests to the gateway",
+    "sixfold.auth.sigv4": "signatures of requests to the gateway",
     "sixfold.state.windows": "windows of functions",
     "sixfold.worker.worker": "runs functions",
     "starlette": "the gateway's framework",

@@ -9,8 +9,8 @@ from tests.runtime.cli import commands
 from tests.support.tree import run_detached
 
 from sixfold.cli import progress
+from sixfold.concurrency.waits import Wait
 from sixfold.testing import ManualClock
-from sixfold.waits import Wait
 
 
 class Terminal(io.StringIO):

@@ -20,7 +20,7 @@ from tests.support.waiting import eventually, eventually_sync
 
 from sixfold import bus
 from sixfold.cli import run
-from sixfold.functions import Function
+from sixfold.declaration.functions import Function
 from sixfold.worker import dead_letters
 
 pytestmark = pytest.mark.timeout(180)

@@ -27,7 +27,8 @@ from tests.support import leftovers
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually_sync
 
-from sixfold import bus, credentials
+from sixfold import bus
+from sixfold.auth import credentials
 from sixfold.files import system_file
 
 pytestmark = pytest.mark.timeout(180)

@@ -18,7 +18,8 @@ from tests.functions.iam import principals
 from tests.runtime.gateway.conftest import RunningGateway
 from tests.support.records import read_all
 
-from sixfold import capability, credentials
+from sixfold import capability
+from sixfold.auth import credentials
 from sixfold.catalog import load_catalog
 from sixfold.gateway import auth, dashboard_routes, signed_requests
 from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest

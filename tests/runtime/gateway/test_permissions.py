@@ -10,7 +10,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import Response
 
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway import Route, permissions
 from sixfold.gateway.app import mount
 from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest

@@ -17,8 +17,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from tests.runtime.gateway.conftest import RunningGateway
 
-from sixfold import credentials, sigv4
-from sixfold.credentials import Principal
+from sixfold.auth import credentials, sigv4
+from sixfold.auth.credentials import Principal
 from sixfold.gateway import auth, signed_requests
 
 NOW = datetime.datetime(2014, 11, 13, 17, 0, 0, tzinfo=datetime.UTC)

@@ -41,8 +41,8 @@ from sixfold.cli import deep_checks, doctor
 from sixfold.files import system_file
 from sixfold.gateway import guard, http_protocol
 from sixfold.tls import authority, certificates, settings, trust
-from sixfold_functions.aws import gateway_client
-from sixfold_functions.root_key import sync
+from sixfold_functions.shared.aws import gateway_client
+from sixfold_functions.shared.root_key import sync
 
 EVERYWHERE = "0.0.0.0"
 DAY_S = 24 * 3600

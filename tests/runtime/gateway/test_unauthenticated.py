@@ -26,7 +26,7 @@ from tests.support.records import read_all
 from tests.support.timeouts import TIMEOUT_FACTOR
 from tests.support.waiting import eventually
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import system_file
 from sixfold.gateway import http_protocol, server, signed_requests
 from sixfold.gateway.aws import endpoint

@@ -6,7 +6,7 @@ import os
 from typing import Any, NamedTuple
 
 from sixfold import App, Context, Event, function
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 
 SUFFIX_VARIABLE = "SHOP_SUFFIX"
 

@@ -29,8 +29,8 @@ from sixfold import (
     function,
 )
 from sixfold.bus import NewRecord
+from sixfold.declaration.functions import DuplicateFunctionError
 from sixfold.errors import DeclarationError, UsageError
-from sixfold.functions import DuplicateFunctionError
 from sixfold.testing import Harness, SyncHarness, UnexpectedDeadLetterError, simulation
 
 HOURS = Tumbling(name="hours", size_s=3600, initial=0, add=operator.add)

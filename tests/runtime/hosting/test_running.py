@@ -19,12 +19,13 @@ from tests.runtime.hosting.shop import create_shop
 from tests.support import buses, naming
 from tests.support.waiting import eventually
 
-from sixfold import App, Context, Event, FunctionStoppedError, Publisher, function, hosting
+from sixfold import App, Context, Event, FunctionStoppedError, Publisher, function
 from sixfold.bus import Bus, TopicSpec, open_bus
 from sixfold.capability import FormatError
+from sixfold.client import hosting
+from sixfold.declaration.functions import DuplicateFunctionError
 from sixfold.errors import DeclarationError, UsageError
-from sixfold.functions import DuplicateFunctionError
-from sixfold.resources import ResourceError
+from sixfold.invocation.resources import ResourceError
 from sixfold.supervisor import formats
 from sixfold.telemetry import logs
 from sixfold.worker import handler_call

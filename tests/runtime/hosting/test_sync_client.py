@@ -23,9 +23,9 @@ from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually, wait_until_equal
 
 from sixfold.bus import Bus, TopicPartition, embedded, reader
+from sixfold.client.async_client import RequestTimeoutError
+from sixfold.client.sync_client import ClientTimeoutError
 from sixfold.errors import UsageError
-from sixfold.request_reply import RequestTimeoutError
-from sixfold.sync_client import ClientTimeoutError
 from sixfold.testing import SyncHarness
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry

@@ -21,8 +21,8 @@ from sixfold import App, Batch, BatchContext, Context, Event, Publisher, Retry, 
 from sixfold import clock as clocks
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, NewRecord
+from sixfold.declaration.functions import AnyFunction
 from sixfold.devtools import invoke
-from sixfold.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import announcements, resolver
 from sixfold.testing import Harness

@@ -36,7 +36,7 @@ from tests.support.waiting import deliver
 from sixfold import Batch, BatchContext, Context, Event, Retry, function
 from sixfold import clock as clocks
 from sixfold.bus import NewRecord, Record
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.schema_registry import IncompatibleError, NotRegisteredError, RegistryError, resolver
 from sixfold.schema_registry.resolver import SchemaResolver, open_schemas

@@ -10,22 +10,12 @@ from pathlib import Path
 import pytest
 from tests.support import naming
 
-from sixfold import (
-    Context,
-    Event,
-    PermanentError,
-    Retry,
-    Run,
-    TemporaryError,
-    Tumbling,
-    function,
-    key_by,
-    request_reply,
-    workflow,
-)
+from sixfold import Context, Event, PermanentError, Retry, Run, TemporaryError, Tumbling, function, workflow
 from sixfold.bus import open_bus
 from sixfold.bus.base import Bus, NewRecord, TopicPartition, TopicSpec
-from sixfold.functions import AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation import request_reply
 from sixfold.process import Process
 from sixfold.search.trace import FunctionInfo, Trace, Tracer
 from sixfold.testing import Harness

@@ -27,7 +27,7 @@ from tests.support.wrapped import WrappedBus
 from sixfold import Batch, BatchContext, Context, Event, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import ROW_BYTES_MAX, Record
-from sixfold.functions import Ordering
+from sixfold.declaration.functions import Ordering
 from sixfold.testing import LIMITS, Harness
 
 QUICK = Retry(attempts_max=3, backoff_s=0.1, jitter=0)

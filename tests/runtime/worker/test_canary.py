@@ -13,7 +13,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Context, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicPartition
 from sixfold.bus.base import Placement, Record
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.state.journal import Journal
 from sixfold.testing import LIMITS, Harness
 from sixfold.worker.dead_letters import CanaryStoppedError

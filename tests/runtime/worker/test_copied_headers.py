@@ -12,11 +12,12 @@ from structlog.testing import capture_logs
 from tests.runtime.sample_events import batched, filter_logs
 from tests.support.waiting import deliver, eventually
 
-from sixfold import Context, Event, PermanentError, Retry, function, origin, publisher, request_reply
+from sixfold import Context, Event, PermanentError, Retry, function, origin, publisher
 from sixfold.bus import NewRecord, TopicSpec, binding, reader
 from sixfold.bus.base import Header, Record
 from sixfold.cli import output
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation import request_reply
 from sixfold.search import tree
 from sixfold.telemetry.skipped_records import SkipReason
 from sixfold.testing import Harness, ManualClock

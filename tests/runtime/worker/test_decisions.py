@@ -15,9 +15,9 @@ from tests.runtime.sample_events import StoredRows
 from sixfold import PermanentError, Retry, TemporaryError
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import NewRecord, Record, TopicPartition
-from sixfold.context import UndeclaredEmitError, UndeclaredTableError
+from sixfold.declaration.functions import Breaker, Ordering
 from sixfold.errors import UsageError
-from sixfold.functions import Breaker, Ordering
+from sixfold.invocation.context import UndeclaredEmitError, UndeclaredTableError
 from sixfold.worker import retry
 from sixfold.worker.partition import OffsetTracker, Partition, PartitionState
 from sixfold.worker.queues import QueuedRecord, QueueSet, RecordQueue, to_queued

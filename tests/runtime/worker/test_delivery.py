@@ -26,7 +26,7 @@ from sixfold import Context, PermanentError, Retry, TemporaryError, function
 from sixfold.bus import BusUnavailableError, NewRecord, TopicSpec
 from sixfold.bus.embedded import consumer
 from sixfold.clock import SystemClock
-from sixfold.functions import SEEN_TABLE, AnyFunction
+from sixfold.declaration.functions import SEEN_TABLE, AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock
 from sixfold.worker.dead_letters import DeadLetters, find_unknown_functions
 from sixfold_events import cloudevents

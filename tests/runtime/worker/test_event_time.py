@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from sixfold import Context, Tumbling, errors, function, origin
 from sixfold.bus.base import Record, TopicSpec
-from sixfold.functions import Batch, FunctionDefinitionError, Retry
+from sixfold.declaration.functions import Batch, FunctionDefinitionError, Retry
 from sixfold.state.windows import ClosedWindow
 from sixfold.testing import Harness
 from sixfold.testing.harness import LIMITS

@@ -29,12 +29,13 @@ from tests.support.cpu_app import Done, Job, many, work
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import deliver, eventually, wait_until_equal
 
-from sixfold import Context, Event, Retry, TemporaryError, function, request_reply
+from sixfold import Context, Event, Retry, TemporaryError, function
 from sixfold.bus import BusRejectedError, Cleanup, NewRecord, TopicPartition, TopicSpec
 from sixfold.bus.base import Header, Record
 from sixfold.clock import SystemClock
+from sixfold.declaration.functions import AnyFunction
 from sixfold.errors import DeclarationError
-from sixfold.functions import AnyFunction
+from sixfold.invocation import request_reply
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold.worker.dead_letters import DeadLetters
 

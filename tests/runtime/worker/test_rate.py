@@ -15,7 +15,7 @@ from tests.support.waiting import CLOCK, deliver, eventually
 
 from sixfold import Batch, Breaker, Context, Event, Retry, TemporaryError, function, topics
 from sixfold.bus import NewRecord
-from sixfold.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
 from sixfold.gateway import function_status
 from sixfold.telemetry import metrics
 from sixfold.testing import Harness, ManualClock, simulation

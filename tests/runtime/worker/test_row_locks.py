@@ -12,11 +12,12 @@ import pytest
 from tests.runtime.sample_events import ONE, Bill, Order, create_record
 from tests.support.waiting import eventually
 
-from sixfold import Context, Retry, TemporaryError, function, rewind
+from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import Record, TopicPartition, offset_metadata
-from sixfold.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold.declaration.topology import Topology
+from sixfold.operations import rewind
 from sixfold.testing import Harness
-from sixfold.topology import Topology
 from sixfold.worker.queues import QueuedRecord, to_queued
 from sixfold.worker.row_locks import DEPTH_MAX, DISTANCE_MAX, LockingPartition
 from sixfold.worker.settings import DEFAULT

@@ -34,8 +34,8 @@ from sixfold import Batch, BatchContext, Breaker, Context, Event, TemporaryError
 from sixfold import clock as clocks
 from sixfold.bus import BusRejectedError, NewRecord, TopicSpec
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold.context import UndeclaredEmitError
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation.context import UndeclaredEmitError
 from sixfold.process import Process
 from sixfold.telemetry import metrics
 from sixfold.telemetry.metrics import INTERVAL_S

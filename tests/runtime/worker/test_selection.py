@@ -15,7 +15,7 @@ from tests.support.waiting import deliver, eventually
 from sixfold import Batch, Breaker, Context, Event, Field, Retry, TemporaryError, Tombstone, function
 from sixfold.bus import EARLIEST, LATEST, NewRecord, TopicPartition, TopicSpec, offset_metadata
 from sixfold.bus.base import Start
-from sixfold.functions import FunctionDefinitionError
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.testing import LIMITS, Harness
 
 

@@ -32,7 +32,7 @@ from tests.support.wrapped import WrappedBus
 from sixfold import Batch, Breaker, Context, Retry, Run, TemporaryError, errors, function, step, workflow
 from sixfold.bus import BusUnavailableError, DiskFullError, FencedError, TopicPartition, TopicSpec, UnknownTopicError
 from sixfold.bus.base import Placement
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.testing import LIMITS, Harness, ManualClock, simulation
 from sixfold.worker import runner, settings
 from sixfold.worker.worker import STUCK_CHECKS, Worker

@@ -13,7 +13,7 @@ from tests.support.waiting import deliver
 
 from sixfold import Context, Retry, TemporaryError, function
 from sixfold.bus import NewRecord, TopicSpec
-from sixfold.schedule import Cron, Interval, ScheduleError
+from sixfold.declaration.schedule import Cron, Interval, ScheduleError
 from sixfold.state import timers
 from sixfold.testing import Harness, ManualClock
 from sixfold_events import cloudevents

@@ -15,7 +15,7 @@ from sixfold import Context, function
 from sixfold.bus import Cleanup, open_bus
 from sixfold.catalog import load_catalog
 from sixfold.process import Process
-from sixfold.topic_checks import UnsafeTopicError
+from sixfold.topics.checks import UnsafeTopicError
 from sixfold.worker import runner
 from sixfold.worker.settings import DEFAULT
 from sixfold_events.type_registry import TypeRegistry

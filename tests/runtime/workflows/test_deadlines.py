@@ -18,7 +18,7 @@ from tests.support.waiting import eventually
 from tests.support.wall_clock import create_clock
 
 from sixfold import Event, Run, workflow
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.publisher import create_record
 from sixfold.testing import Faults, Harness, ManualClock
 from sixfold.testing.harness import LIMITS

@@ -13,7 +13,7 @@ import pytest
 from tests.support.workflow_driver import Approved, Driver, Order
 
 from sixfold import Event, Field, Retry, Run, step, workflow
-from sixfold.functions import FunctionDefinitionError
+from sixfold.declaration.functions import FunctionDefinitionError
 
 
 class Paid(Event, type="declaration.paid"):

@@ -14,8 +14,8 @@ from tests.support.workflow_driver import Approved, Order
 
 from sixfold import App, Event, Retry, Run, step, workflow
 from sixfold.bus.base import GroupConflictError
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.errors import DeclarationError
-from sixfold.functions import FunctionDefinitionError
 from sixfold.testing import Harness
 
 pytestmark = pytest.mark.integrity

@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 from tests.support.examples import seeds
 
 from sixfold import Event, PermanentError, Run, RunEndedError, RunNotFoundError, RunTimeoutError, workflow
-from sixfold.functions import FunctionDefinitionError
+from sixfold.declaration.functions import FunctionDefinitionError
 from sixfold.testing import LIMITS, Faults, Harness, simulation
 from sixfold.workflows import history, store, timeline, transition
 from sixfold.workflows.functions import build_functions

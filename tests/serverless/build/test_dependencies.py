@@ -18,9 +18,8 @@ from tests.conftest import missing
 from tests.support.projects import LOCAL_INDEX, build_wheel, store_version, write_files
 from tests.support.shifted_clock import ShiftedClock
 
-from sixfold import garbage_collection
+from sixfold.operations import garbage_collection
 from sixfold.process import Process
-from sixfold_functions import sandbox
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import commands, installation, package_index, requirements
 from sixfold_functions.serverless.build.errors import BuildError
@@ -29,6 +28,7 @@ from sixfold_functions.serverless.build.objects import build_owner
 from sixfold_functions.serverless.capability import capability
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.model import Version
+from sixfold_functions.shared import sandbox
 
 OLD, NEW = build_wheel("greeting", "1.0"), build_wheel("greeting", "2.0")
 PYPROJECT = """

@@ -17,9 +17,9 @@ from sixfold import bus as buses
 from sixfold.bus.acls import Acl
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions import sandbox
 from sixfold_functions.schema_registry.capability import capability as registry_capability
 from sixfold_functions.serverless.isolation import client_settings, launch, variables
+from sixfold_functions.shared import sandbox
 
 pytestmark = pytest.mark.slow
 

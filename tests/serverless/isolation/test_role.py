@@ -11,7 +11,7 @@ from tests.functions.kms.local_system import System, document
 from tests.serverless.isolation.launches import ID, NAME, TRUST, create_role, create_version, start_probe
 from tests.support.waiting import eventually
 
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold_functions.iam import client as iam

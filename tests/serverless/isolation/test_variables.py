@@ -16,8 +16,6 @@ from tests.support import projects
 
 from sixfold import platform
 from sixfold_functions.iam import client as iam
-from sixfold_functions.root_key import unseal_secrets
-from sixfold_functions.root_key.vault import open_vault
 from sixfold_functions.serverless.build import checks
 from sixfold_functions.serverless.isolation import role
 from sixfold_functions.serverless.isolation.variables import (
@@ -28,6 +26,8 @@ from sixfold_functions.serverless.isolation.variables import (
     encrypt_variables,
 )
 from sixfold_functions.serverless.model import Configuration
+from sixfold_functions.shared.root_key import unseal_secrets
+from sixfold_functions.shared.root_key.vault import open_vault
 
 SECRET = "correct-horse-battery"
 VARIABLES = {"BANK": SECRET, "TEXT": 'it\'s "é"\n$HOME', "LD_LIBRARY_PATH": "/opt/own"}

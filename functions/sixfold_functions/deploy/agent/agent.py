@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from sixfold import platform
-from sixfold.backoff import EQUAL_JITTER, Backoff
+from sixfold.concurrency.backoff import EQUAL_JITTER, Backoff
 from sixfold.files import json_checksum
 from sixfold_functions.deploy.agent import role_files
 from sixfold_functions.deploy.agent.credentials_endpoint import CredentialsServer

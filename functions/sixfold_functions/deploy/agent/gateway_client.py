@@ -16,7 +16,7 @@ import urllib.parse
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
-from sixfold import sigv4
+from sixfold.auth import sigv4
 from sixfold_functions.deploy.agent.settings import Settings
 
 REGION = "local"

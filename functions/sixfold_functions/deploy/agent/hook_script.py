@@ -26,7 +26,7 @@ from sixfold_functions.deploy.agent import login, messages
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, open_pinned
 from sixfold_functions.deploy.revision import assumptions
 from sixfold_functions.deploy.revision.appspec import Script
-from sixfold_functions.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
+from sixfold_functions.shared.sandbox import build_wrapper, describe_exit, terminate, unavailable_reason
 
 TAIL_BYTES = messages.LOG_TAIL_BYTES_MAX
 LOG_BYTES_MAX = 8 << 20

@@ -34,7 +34,7 @@ from sixfold_functions.deploy.agent.settings import Settings
 from sixfold_functions.deploy.agent.state_directory import StateDirectory, get_archive, to_safe_name
 from sixfold_functions.deploy.revision import appspec, assumptions, bundle
 from sixfold_functions.deploy.signed_command import Command
-from sixfold_functions.sandbox import search_path
+from sixfold_functions.shared.sandbox import search_path
 
 DOWNLOAD_S_MAX = 600
 """Time limit of DownloadBundle, including retries."""

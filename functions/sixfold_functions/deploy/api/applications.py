@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import groups, revisions, tags
 from sixfold_functions.deploy.api.request import Request, build_arn, to_members
 from sixfold_functions.deploy.entries import Application
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 APPLICATIONS_MAX = 1000
 

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, plan
 from sixfold_functions.deploy.api.request import Request, build_arn, to_members
 from sixfold_functions.deploy.entries import Config, MinimumHealthyHosts, ZonalConfig
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 CONFIGS_MAX = 200
 WAIT_MINUTES_MAX = 2880

@@ -16,8 +16,6 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step
 from sixfold_events.unique_ids import DeploymentGroupId
-from sixfold_functions.aws.members import check_exclusive
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, groups, revisions, tags
 from sixfold_functions.deploy.api.request import (
@@ -31,6 +29,8 @@ from sixfold_functions.deploy.api.request import (
 )
 from sixfold_functions.deploy.entries import DeploymentStyle, Group, RevisionLocation
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws.members import check_exclusive
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 TARGETS_MAX = 25
 """Maximum number of targets that one call reads."""

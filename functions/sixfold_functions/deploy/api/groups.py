@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api import configs, revisions, tags
 from sixfold_functions.deploy.api.request import (
@@ -27,6 +26,7 @@ from sixfold_functions.deploy.api.request import (
 )
 from sixfold_functions.deploy.entries import Application, DeploymentStyle, Group, LoadBalancerInfo
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 GROUPS_MAX = 1000
 """Maximum number of groups in an application."""

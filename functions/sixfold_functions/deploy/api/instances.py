@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.deploy import catalog, registration
 from sixfold_functions.deploy.api import tags
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, build_arn, check_limit, to_members
@@ -29,6 +28,7 @@ from sixfold_functions.deploy.entries import (
     normalize_ip_address,
 )
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 
 INSTANCES_MAX = 10_000
 TAGS_MAX = 10

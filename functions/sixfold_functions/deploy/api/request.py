@@ -17,10 +17,10 @@ from sixfold.files.lock import FileLock
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold_functions.aws.operation import ApiRequest, Result
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.catalog import Catalog
 from sixfold_functions.deploy.entries import Application, Group
+from sixfold_functions.shared.aws.operation import ApiRequest, Result
 
 SOURCE = "/gateway/deploy"
 BATCH_MAX = 100

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.deploy import DeploymentChanged
-from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
 from sixfold_functions.deploy import catalog, client, model
 from sixfold_functions.deploy.api.request import Request, to_json
 from sixfold_functions.deploy.entries import Application, Revision, RevisionLocation
 from sixfold_functions.deploy.revision import uploads
+from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
 
 REVISIONS_MAX = 1000
 """Maximum number of registered revisions of an application. Beyond that, the oldest one is removed."""

@@ -13,8 +13,6 @@ from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold.process import Process
-from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import LocalOperation, Operation
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api import (
     applications,
@@ -28,6 +26,8 @@ from sixfold_functions.deploy.api import (
     tags,
 )
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, SOURCE, Request, build_arn
+from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws.operation import LocalOperation, Operation
 
 P = ParamSpec("P")
 T = TypeVar("T")

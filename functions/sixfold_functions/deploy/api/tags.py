@@ -10,11 +10,11 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import ECHO_CHARS_MAX, Request, check_limit
 from sixfold_functions.deploy.entries import Application, Group
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
+from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 
 Tags = Sequence[Mapping[str, str]]
 

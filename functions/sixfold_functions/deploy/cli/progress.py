@@ -11,8 +11,8 @@ from rich.table import Table
 from sixfold import clock as clocks
 from sixfold.bus import Start
 from sixfold.cli import output
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentTargetChanged, Step
 from sixfold_functions.deploy import catalog, client, model
 

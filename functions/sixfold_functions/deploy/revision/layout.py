@@ -12,7 +12,7 @@ from typing import Literal
 
 from sixfold.files.yaml_document import DocumentError
 from sixfold_functions.deploy.revision.appspec import AppSpec, FileMapping, Permission
-from sixfold_functions.policy import wildcards
+from sixfold_functions.shared.policy import wildcards
 
 PathType = Literal["file", "directory"]
 """A symbolic link counts as a file."""

@@ -20,12 +20,12 @@ from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
-from sixfold_functions import debian
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.traffic import balancer as balancers
 from sixfold_functions.deploy.traffic import haproxy
 from sixfold_functions.deploy.traffic.haproxy import HAProxyError
 from sixfold_functions.deploy.traffic.settings import Balancer
+from sixfold_functions.shared import debian
 
 NAME = "deploy.balancer"
 START_TIMEOUT_S = 30.0

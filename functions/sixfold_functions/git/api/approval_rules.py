@@ -13,8 +13,6 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Change
 from sixfold_functions.git.api.pull_requests import (
     format_rule,
     get_actor,
@@ -33,6 +31,8 @@ from sixfold_functions.git.review.entries import (
     RuleTemplate,
     TemplateAssociation,
 )
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
+from sixfold_functions.shared.catalog import Change
 
 APPROVALS_MAX = 200
 RULES_MAX = 30

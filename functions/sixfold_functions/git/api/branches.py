@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Mapping
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import require_writable
 from sixfold_functions.git.api.request import (
     HEADS,
@@ -16,6 +15,7 @@ from sixfold_functions.git.api.request import (
     parse_object_id,
     resolve_commit,
 )
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 
 def require_tip(repository: Repository, ref: str) -> str:

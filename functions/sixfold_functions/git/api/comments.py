@@ -15,7 +15,6 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api.pull_requests import (
     authorize_owner,
     find_idempotent_match,
@@ -36,6 +35,7 @@ from sixfold_functions.git.api.request import (
 from sixfold_functions.git.object_database import DIRECTORY, Commit, ObjectDatabase
 from sixfold_functions.git.review import pull_requests
 from sixfold_functions.git.review.entries import COMMENTS, PULL_REQUESTS, Comment, Location, Reaction, Thread
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 CONTENT_CHARS_MAX = 10_240
 COMMENTS_MAX = 1000

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import lfs_check, object_database
 from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_object_id, parse_path, resolve_commit
 from sixfold_functions.git.object_database import (
@@ -22,6 +21,7 @@ from sixfold_functions.git.object_database import (
     TreeEditor,
     TreeEntry,
 )
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 COMMITS_MAX = 100
 """Maximum number of commits in one response."""

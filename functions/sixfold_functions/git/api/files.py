@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git.api import branches, commits
 from sixfold_functions.git.api.commits import FILES_MAX, MODE_NAMES, MODES
 from sixfold_functions.git.api.request import CodeCommitRequest, Handler, parse_branch_ref, parse_object_id, parse_path
@@ -22,6 +21,7 @@ from sixfold_functions.git.object_database import (
     TreeEditor,
     TreeEntry,
 )
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 Edit = Callable[[Mapping[str, Any], ObjectDatabase, TreeEditor], Result]
 """Changes the tree as the parameters say, and returns members of the response. Raises AwsError."""

@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.git import catalog, merge, object_database, squash
 from sixfold_functions.git.api import commits
 from sixfold_functions.git.api.request import (
@@ -26,6 +25,7 @@ from sixfold_functions.git.api.request import (
 from sixfold_functions.git.merge import Conflict, Merge, MergeHunk
 from sixfold_functions.git.object_database import Commit, ObjectDatabase, Person, TreeEntry
 from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 FAST_FORWARD, SQUASH, THREE_WAY = "FAST_FORWARD_MERGE", "SQUASH_MERGE", "THREE_WAY_MERGE"
 UNREFERENCED_MAX = 20

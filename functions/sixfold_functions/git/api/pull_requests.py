@@ -12,8 +12,6 @@ from typing import TypeVar
 import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Change
 from sixfold_functions.git import merge
 from sixfold_functions.git.api import merges
 from sixfold_functions.git.api.request import (
@@ -40,6 +38,8 @@ from sixfold_functions.git.review.entries import (
     RuleTemplate,
 )
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
+from sixfold_functions.shared.catalog import Change
 
 E = TypeVar("E", PullRequest, Comment)
 

@@ -17,8 +17,6 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import to_pipeline_id
-from sixfold_functions.aws.operation import Access, Operation, Result, local_operation
-from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.git import access, catalog, client, reflog, triggers
 from sixfold_functions.git.api.request import (
     HEADS,
@@ -30,6 +28,8 @@ from sixfold_functions.git.api.request import (
 from sixfold_functions.git.catalog import RepositorySettings, Trigger
 from sixfold_functions.git.transport import ssh_access
 from sixfold_functions.iam import client as iam
+from sixfold_functions.shared.aws.operation import Access, Operation, Result, local_operation
+from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 
 REPOSITORIES_MAX = 5000
 """Maximum number of repositories that the API creates; AWS's quota."""

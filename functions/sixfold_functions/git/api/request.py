@@ -18,12 +18,12 @@ from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
 from sixfold_events.types.git import NO_COMMIT
 from sixfold_events.unique_ids import RepositoryId
-from sixfold_functions.aws.operation import ApiContext, ApiRequest, Result
 from sixfold_functions.git import access, catalog, client, object_database, refs
 from sixfold_functions.git.catalog import Catalog, RepositorySettings
 from sixfold_functions.git.object_database import Commit, ObjectDatabase
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage.object_reader import OID
+from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest, Result
 
 T = TypeVar("T")
 

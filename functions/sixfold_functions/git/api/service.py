@@ -12,8 +12,6 @@ from sixfold.gateway import permissions
 from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
-from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import Operation
 from sixfold_functions.git import access, catalog, client, refs
 from sixfold_functions.git.api import (
     approval_rules,
@@ -28,6 +26,8 @@ from sixfold_functions.git.api import (
 from sixfold_functions.git.api.request import SOURCE, CodeCommitRequest, parse_object_id
 from sixfold_functions.git.object_database import PathConflictError, UnsafeObjectError
 from sixfold_functions.git.storage import command
+from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws.operation import Operation
 
 _OPERATIONS: Mapping[str, Operation[CodeCommitRequest]] = {
     **approval_rules.OPERATIONS,

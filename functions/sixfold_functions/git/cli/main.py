@@ -13,7 +13,8 @@ from typing import Annotated, Any
 import typer
 
 from sixfold import clock as clocks
-from sixfold import credentials, errors
+from sixfold import errors
+from sixfold.auth import credentials
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.files import private_files, system_file
@@ -56,8 +57,8 @@ def _require_gateway_url(data_dir: Path) -> str:
 
 async def _call_api(process: Process, operation: str, **parameters: object) -> None:
     """Calls an operation of CodeCommit's API as the operator. The API checks the change and audits it."""
-    from sixfold_functions.aws import frame  # slow, and only the commands that change something need it
     from sixfold_functions.git.api.service import CODECOMMIT
+    from sixfold_functions.shared.aws import frame  # slow, and only the commands that change something need it
 
     await frame.call(process, CODECOMMIT, operation, **parameters)
 
@@ -354,8 +355,8 @@ async def archive(process: Process, name: NameArgument) -> Result:
 
     Example:  sixfold git archive web
     """
-    from sixfold_functions.aws import frame
     from sixfold_functions.git.api import repositories, service
+    from sixfold_functions.shared.aws import frame
 
     await frame.call_local(process, service.CODECOMMIT, repositories.archive, repository_name=name)
     return Result({"name": name, "archived": True}, f"Repository {name} is read-only")
@@ -367,8 +368,8 @@ async def unarchive(process: Process, name: NameArgument) -> Result:
 
     Example:  sixfold git unarchive web
     """
-    from sixfold_functions.aws import frame
     from sixfold_functions.git.api import repositories, service
+    from sixfold_functions.shared.aws import frame
 
     await frame.call_local(process, service.CODECOMMIT, repositories.unarchive, repository_name=name)
     return Result({"name": name, "archived": False}, f"Repository {name} accepts changes")

@@ -13,7 +13,7 @@ import typer
 from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, table
-from sixfold_functions.aws import gateway_client
+from sixfold_functions.shared.aws import gateway_client
 
 app = typer.Typer(
     no_args_is_help=True,

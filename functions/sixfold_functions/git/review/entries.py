@@ -11,8 +11,8 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from sixfold_events.unique_ids import NO_PRINCIPAL, PrincipalId, RepositoryId, SessionId
-from sixfold_functions.catalog import Change, Kind
 from sixfold_functions.git.review import approval_rules
+from sixfold_functions.shared.catalog import Change, Kind
 
 EVENTS_MAX = 1000
 """Maximum number of events that are stored for one pull request. A new one replaces the oldest."""

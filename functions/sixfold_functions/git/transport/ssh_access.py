@@ -14,8 +14,8 @@ from pathlib import Path
 import msgspec
 from starlette.types import Scope
 
-from sixfold import credentials
-from sixfold.credentials import Principal
+from sixfold.auth import credentials
+from sixfold.auth.credentials import Principal
 from sixfold.files.state_file import StateFile
 from sixfold.gateway.routes import Signer
 from sixfold.process import Process

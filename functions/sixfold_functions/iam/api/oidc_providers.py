@@ -16,7 +16,7 @@ from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import format_issuer_arn
-from sixfold_functions.policy import condition_keys, trust_policy
+from sixfold_functions.shared.policy import condition_keys, trust_policy
 
 PROVIDERS_MAX = 100
 """AWS's quota per account."""

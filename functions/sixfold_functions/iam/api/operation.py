@@ -19,13 +19,13 @@ from sixfold.gateway.aws.errors import AwsError
 from sixfold_events import Event
 from sixfold_events.types.iam import InstanceProfileChanged, IssuerRegistered, PolicyChanged, RoleDefined, UserChanged
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.aws import paging
-from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.iam import aws_policies
 from sixfold_functions.iam.authorization import Caller
 from sixfold_functions.iam.directory import Directory, Group, InvalidEntryError, Role, User
 from sixfold_functions.iam.sts import sessions
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.shared.aws import paging
+from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
+from sixfold_functions.shared.policy import condition_keys
 
 PAGE_SIZE = 100
 """Default number of entries per page; the same as AWS's."""

@@ -24,8 +24,8 @@ from sixfold_functions.iam.directory import (
     format_policy_arn,
 )
 from sixfold_functions.iam.explain import build_session
-from sixfold_functions.policy import condition_keys, document, explain
-from sixfold_functions.policy.document import Policy, Request
+from sixfold_functions.shared.policy import condition_keys, document, explain
+from sixfold_functions.shared.policy.document import Policy, Request
 
 # Inline policies, and attachments of managed policies.
 

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.iam import RoleDefined
-from sixfold_functions.aws.members import check_exclusive
 from sixfold_functions.iam import directory
 from sixfold_functions.iam.api import boundaries, operation
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import SESSION_S_DEFAULT, Role, format_role_arn
-from sixfold_functions.policy import condition_keys, document, trust_policy
-from sixfold_functions.policy.document import MalformedPolicyError
+from sixfold_functions.shared.aws.members import check_exclusive
+from sixfold_functions.shared.policy import condition_keys, document, trust_policy
+from sixfold_functions.shared.policy.document import MalformedPolicyError
 
 ROLES_MAX = 5000
 """AWS's maximum quota per account."""

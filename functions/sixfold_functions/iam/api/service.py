@@ -28,7 +28,7 @@ from sixfold_functions.iam.authentication import get_session_keys
 from sixfold_functions.iam.directory import FRESH_S, Directory, read_directory
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.iam.sts.service import INTERNAL_FAILURE
-from sixfold_functions.policy.document import Verdict
+from sixfold_functions.shared.policy.document import Verdict
 
 # All supported operations.
 

@@ -11,9 +11,9 @@ import typer
 from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, table
-from sixfold_functions.aws import gateway_client
 from sixfold_functions.iam import policy_check
-from sixfold_functions.policy import document
+from sixfold_functions.shared.aws import gateway_client
+from sixfold_functions.shared.policy import document
 
 
 async def call_iam(ctx: typer.Context, method: str, **parameters: Any) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
 from sixfold_functions.iam.directory import SINGLE_USE_TAG, format_issuer_arn
 from sixfold_functions.iam.topics import topics
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.shared.policy import trust_policy
 
 # `sixfold identity token`: tokens of a development issuer.
 

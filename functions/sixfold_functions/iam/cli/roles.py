@@ -15,7 +15,7 @@ from sixfold import errors
 from sixfold.cli.command import Result, command, styled, table
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
-from sixfold_functions.policy import document, trust_policy
+from sixfold_functions.shared.policy import document, trust_policy
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -18,8 +18,8 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.authorization import call_condition_keys
 from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, SESSION_S_DEFAULT, Directory, Role, format_role_arn
 from sixfold_functions.iam.sts import oidc, sessions
-from sixfold_functions.policy import condition_keys, document, trust_policy
-from sixfold_functions.policy.document import Principal, Verdict
+from sixfold_functions.shared.policy import condition_keys, document, trust_policy
+from sixfold_functions.shared.policy.document import Principal, Verdict
 
 # Session policies (parameters `Policy` and `PolicyArns`).
 # Source: AWS STS API reference, AssumeRole: at most 2,048 characters of text and ARNs together, and at most ten managed

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.policy import condition_keys
+from sixfold_functions.shared.policy import condition_keys
 
 if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses it
     from joserfc.jwk import ECKey, OKPKey, RSAKey

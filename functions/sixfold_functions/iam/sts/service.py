@@ -32,7 +32,7 @@ from sixfold_functions.iam.sts import assume_role, oidc, sessions
 from sixfold_functions.iam.sts.assume_role import AssumedRole, assume_with_web_identity, parse_web_identity_call
 from sixfold_functions.iam.sts.jwks_fetcher import open_fetcher
 from sixfold_functions.iam.topics import TOKEN_RETENTION_MS
-from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.shared.root_key.vault import open_vault
 
 # Single-use web identity tokens, for issuers that are registered with this option (`jti`, RFC 7519).
 # The gateways use the topic `identity.tokens` to agree which call may use a token. Each call writes the token's id,

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from sixfold.capability import Problem
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
 from sixfold_functions.kms.audit import checkpoints, segments, trail
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import root_key
 
 
 def problems(data_dir: Path) -> Iterator[Problem]:

@@ -19,8 +19,8 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, Verbatim, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.kms import AuditCheckpointed, AuditRecordAppended
 from sixfold_functions.kms.audit import archiver, entries, proofs
 from sixfold_functions.kms.audit import trail as trails
@@ -41,7 +41,7 @@ from sixfold_functions.kms.audit.records import format_time
 from sixfold_functions.kms.audit.segments import Position
 from sixfold_functions.kms.audit.trail import Trail
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.root_key import root_key
+from sixfold_functions.shared.root_key import root_key
 
 # Commands that export what others need to verify the audit trail without access to the system.
 

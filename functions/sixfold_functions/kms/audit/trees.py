@@ -13,8 +13,8 @@ from sixfold_events.types.kms import (
     AuditRecordsAppended,
 )
 from sixfold_functions.kms.audit import checkpoints, merkle
-from sixfold_functions.root_key.root_key import RootKeyError
-from sixfold_functions.root_key.vault import open_vault
+from sixfold_functions.shared.root_key.root_key import RootKeyError
+from sixfold_functions.shared.root_key.vault import open_vault
 
 TREES = "trees"
 

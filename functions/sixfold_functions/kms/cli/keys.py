@@ -22,7 +22,7 @@ from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, Key
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.root_key.root_key import get_status
+from sixfold_functions.shared.root_key.root_key import get_status
 
 if TYPE_CHECKING:
     from sixfold_functions.kms import client

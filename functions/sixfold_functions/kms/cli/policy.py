@@ -24,17 +24,17 @@ from sixfold_functions.kms import authorization, condition_keys, key_store
 from sixfold_functions.kms.call import Call, Caller, OperationContext
 from sixfold_functions.kms.crypto import asymmetric
 from sixfold_functions.kms.topics import topics
-from sixfold_functions.policy import explain as policy_explain
-from sixfold_functions.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
-from sixfold_functions.policy.document import (
+from sixfold_functions.shared.policy import explain as policy_explain
+from sixfold_functions.shared.policy.condition_keys import RESOURCE_TAG_FAMILIES, fold, is_never_set, to_canonical_name
+from sixfold_functions.shared.policy.document import (
     MalformedPolicyError,
     Principal,
     Request,
     parse_key_policy,
     parse_permission_policy,
 )
-from sixfold_functions.policy.explain import Finding
-from sixfold_functions.root_key.file_format import DomainKeys
+from sixfold_functions.shared.policy.explain import Finding
+from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 # Explanation of a decision, with all statements of the caller's policies, the key policy and the grants. The decision
 # itself is made by `authorization.py`.

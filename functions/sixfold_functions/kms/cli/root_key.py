@@ -15,14 +15,14 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
-from sixfold.waits import Wait
 from sixfold_functions.kms import epochs
-from sixfold_functions.root_key import root_key, unseal_secrets, vault
-from sixfold_functions.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
-from sixfold_functions.root_key.seals.passphrase import PassphraseSeal
-from sixfold_functions.root_key.seals.pkcs11 import TokenSeal
-from sixfold_functions.root_key.seals.seal import Seal, UnsealSecret
+from sixfold_functions.shared.root_key import root_key, unseal_secrets, vault
+from sixfold_functions.shared.root_key.seals.key_file import NAME, CredentialSeal, KeyFileSeal
+from sixfold_functions.shared.root_key.seals.passphrase import PassphraseSeal
+from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
+from sixfold_functions.shared.root_key.seals.seal import Seal, UnsealSecret
 
 KINDS = (PassphraseSeal.kind, CredentialSeal.kind, TokenSeal.kind, KeyFileSeal.kind)
 INTERACTIVE_KINDS = frozenset({PassphraseSeal.kind, TokenSeal.kind})

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.kbkdf import KBKDFHMAC, CounterLocation, Mode
 
 from sixfold_functions.kms.crypto import ciphertext
-from sixfold_functions.root_key.seals.seal import RootKeyError
+from sixfold_functions.shared.root_key.seals.seal import RootKeyError
 
 MESSAGE = b"sixfold self-test"
 RSA_PUBLIC = (

@@ -20,7 +20,7 @@ from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.key_store import MaterialInfo
 from sixfold_functions.kms.operations import keys
-from sixfold_functions.root_key.file_format import DomainKeys
+from sixfold_functions.shared.root_key.file_format import DomainKeys
 
 # The owner encrypts the material with an RSA key that is created for this import.
 # Nothing is stored between the two calls: the import token contains the private key, encrypted with the current domain

@@ -11,15 +11,21 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.kms import KeyChanged
-from sixfold_functions.aws import paging
-from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
 from sixfold_functions.kms import authorization, condition_keys, key_store, key_types, multi_region
 from sixfold_functions.kms.call import Call, Outcome
 from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.multi_region import PRIMARY
-from sixfold_functions.policy import document
-from sixfold_functions.policy.document import MalformedPolicyError, Principal, Request, evaluate, parse_key_policy
+from sixfold_functions.shared.aws import paging
+from sixfold_functions.shared.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
+from sixfold_functions.shared.policy import document
+from sixfold_functions.shared.policy.document import (
+    MalformedPolicyError,
+    Principal,
+    Request,
+    evaluate,
+    parse_key_policy,
+)
 
 DAY_MS = key_store.DAY_MS
 PENDING, PENDING_IMPORTS = "PENDING_ROTATION", "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"

@@ -18,9 +18,9 @@ from sixfold import errors, platform
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.cli.progress import report_waits
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
     access,

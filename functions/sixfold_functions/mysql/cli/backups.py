@@ -13,9 +13,9 @@ from rich.text import Text
 from sixfold import clock, errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import (
     DatabaseBackupChecked,
     DatabaseDefined,

@@ -17,9 +17,9 @@ from rich.table import Table
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output, progress
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms import client as kms

@@ -15,8 +15,8 @@ import typer
 
 from sixfold import errors
 from sixfold.cli.command import Result, View, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_functions.mysql import access, accounts, topics
 from sixfold_functions.mysql.cli import creation
 from sixfold_functions.mysql.cli.creation import Database

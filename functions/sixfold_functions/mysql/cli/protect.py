@@ -28,10 +28,10 @@ from sixfold import clock as clocks
 from sixfold import errors, platform
 from sixfold.cli import base, output, progress
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported, ExternalPrimary
 from sixfold_functions.mysql import accounts, client, election, engine, keys, protect, topics
 from sixfold_functions.mysql.access import PASSWORD_VARIABLE

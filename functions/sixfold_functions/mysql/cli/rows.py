@@ -17,10 +17,10 @@ from sixfold import errors, schema_registry
 from sixfold.bus import validation
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, Verbatim, command, styled
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined, RowSubscription, TableProgress
 from sixfold_functions.mysql import keys, topics
 from sixfold_functions.mysql.cli import creation

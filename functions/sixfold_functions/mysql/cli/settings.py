@@ -13,9 +13,9 @@ from rich.table import Table
 from sixfold import errors
 from sixfold.cli import output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import access, client, election, settings, topics
 from sixfold_functions.mysql.cli import restart

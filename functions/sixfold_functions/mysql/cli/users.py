@@ -12,9 +12,9 @@ import typer
 
 from sixfold import errors
 from sixfold.cli.command import Result, command, table
+from sixfold.concurrency.waits import Wait
 from sixfold.files import private_files
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
     access,

@@ -9,8 +9,8 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.mysql import DatabaseComparisonRequested, DatabaseDefined
 from sixfold_functions.mysql import client, election, topics
 from sixfold_functions.mysql.cli.creation import Name

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.pipeline.api import tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 from sixfold_functions.pipeline.build import buildspec
@@ -22,6 +21,7 @@ from sixfold_functions.pipeline.catalog import (
     Catalog,
     ConfigurationProperty,
 )
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 CUSTOM_TYPES_MAX = 1000
 _ID = ("owner", "category", "provider", "version")

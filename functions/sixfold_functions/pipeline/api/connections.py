@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Connection, Provider
 from sixfold_functions.pipeline.connections import connection
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 
 # `connection` takes the catalog's lock itself, so that it is not held during a fetch.

@@ -11,7 +11,8 @@ import re
 
 import msgspec
 
-from sixfold import credentials, errors, sigv4
+from sixfold import errors
+from sixfold.auth import credentials, sigv4
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process

@@ -18,13 +18,13 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
-from sixfold_functions.aws.members import check_exclusive
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.pipeline import catalog, client, model, permission, work
 from sixfold_functions.pipeline.api import action_types, artifact_store, declaration, secret_files
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Run
+from sixfold_functions.shared.aws.members import check_exclusive
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 REDELIVERY_S = 30.0
 """Time after which a job that no worker has acknowledged is handed out again."""

@@ -11,13 +11,13 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import PipelineDefined, PipelineTriggered
 from sixfold_events.unique_ids import PipelineId
-from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.catalog import Change
 from sixfold_functions.iam import client as iam
 from sixfold_functions.pipeline import client
 from sixfold_functions.pipeline.api import declaration, secret_files, tags
 from sixfold_functions.pipeline.api.request import CodePipelineRequest, check_limit
 from sixfold_functions.pipeline.catalog import TAGS, VERSIONS, Document, PipelineVersion
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
+from sixfold_functions.shared.catalog import Change
 
 PIPELINES_MAX = 1000
 VERSIONS_MAX = 10

@@ -11,10 +11,10 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold_events.types.pipeline import ActionReported, PipelineDefined, PipelineSignalled, PipelineTriggered
-from sixfold_functions.aws.operation import ApiContext, ApiRequest
-from sixfold_functions.catalog import Change
 from sixfold_functions.pipeline import catalog, client
 from sixfold_functions.pipeline.model import Declaration
+from sixfold_functions.shared.aws.operation import ApiContext, ApiRequest
+from sixfold_functions.shared.catalog import Change
 
 SOURCE = "/gateway/pipeline"
 NO_PIPELINE = "Pipeline with name {name} does not exist in account {account}."

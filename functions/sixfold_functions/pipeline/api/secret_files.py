@@ -9,7 +9,7 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.state_file import StateFile
 from sixfold.process import Process

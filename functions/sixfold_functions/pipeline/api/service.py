@@ -15,11 +15,11 @@ from sixfold.gateway.aws import validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address
 from sixfold.gateway.aws.validation import Violation
-from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import Operation
 from sixfold_functions.pipeline import catalog, client
 from sixfold_functions.pipeline.api import action_types, executions, jobs, pipelines, state, tags, webhooks
 from sixfold_functions.pipeline.api.request import SOURCE, CodePipelineRequest
+from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws.operation import Operation
 
 _OPERATIONS: Mapping[str, Operation[CodePipelineRequest]] = {
     **action_types.OPERATIONS,

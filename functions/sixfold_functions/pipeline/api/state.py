@@ -8,13 +8,13 @@ import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
 from sixfold_events.types.pipeline import Artifact
-from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.pipeline import client, model, work
 from sixfold_functions.pipeline.api import artifact_store
 from sixfold_functions.pipeline.api.request import CodePipelineRequest
 from sixfold_functions.pipeline.catalog import Document
 from sixfold_functions.pipeline.model import Execution, Phase, Run, Stage
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
 PAGE_SIZE = 100
 _CONDITIONS = {model.BEFORE_ENTRY: "beforeEntry", model.ON_SUCCESS: "onSuccess", model.ON_FAILURE: "onFailure"}

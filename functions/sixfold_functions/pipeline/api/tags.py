@@ -7,11 +7,11 @@ from typing import Any
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.aws.operation import Access, Operation, Result
-from sixfold_functions.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
-from sixfold_functions.catalog import Change, Kind
 from sixfold_functions.pipeline import catalog
 from sixfold_functions.pipeline.api.request import NO_PIPELINE, CodePipelineRequest
+from sixfold_functions.shared.aws.operation import Access, Operation, Result
+from sixfold_functions.shared.aws.tags import TAGS_MAX, ErrorTemplate, TagRules
+from sixfold_functions.shared.catalog import Change, Kind
 
 _RULES = TagRules(
     reserved_key=ErrorTemplate("InvalidTagsException", "The tag key {key} has the reserved prefix aws:"),

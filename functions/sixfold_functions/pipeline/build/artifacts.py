@@ -17,10 +17,10 @@ from sixfold import errors
 from sixfold.files import archive, content_store
 from sixfold.process import Process
 from sixfold_events.types.pipeline import Artifact
-from sixfold_functions import sandbox
 from sixfold_functions.git.client import GitError, GitRepositories, MayRead
 from sixfold_functions.pipeline.build import directories
-from sixfold_functions.policy.wildcards import matches_path
+from sixfold_functions.shared import sandbox
+from sixfold_functions.shared.policy.wildcards import matches_path
 
 OWNER_KIND = "execution"
 BYTES_MAX = 1 << 30

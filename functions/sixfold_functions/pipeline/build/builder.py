@@ -27,7 +27,6 @@ from sixfold.files.state_file import StateFile
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, Artifact
-from sixfold_functions import disk_usage, process_memory, sandbox
 from sixfold_functions.git.client import GitRepositories
 from sixfold_functions.pipeline import catalog, permission
 from sixfold_functions.pipeline.build import (
@@ -46,7 +45,8 @@ from sixfold_functions.pipeline.build.cache import Cache
 from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
-from sixfold_functions.racing import race
+from sixfold_functions.shared import disk_usage, process_memory, sandbox
+from sixfold_functions.shared.racing import race
 
 NETWORK_ACTION, IMAGE_ACTION, IMAGE_KEY = "sixfold:BuildNetwork", "sixfold:BuildImage", "sixfold:Image"
 FREE_BYTES_MIN = 128 << 20

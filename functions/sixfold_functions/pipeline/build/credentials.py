@@ -27,7 +27,7 @@ from sixfold_functions.pipeline import permission
 from sixfold_functions.pipeline.build.isolation import Isolation
 from sixfold_functions.pipeline.build.logs import BuildLog
 from sixfold_functions.pipeline.model import Work
-from sixfold_functions.policy import trust_policy
+from sixfold_functions.shared.policy import trust_policy
 
 CONNECTIONS_MAX = 64
 SOURCE_ADDRESS = "127.0.0.2"

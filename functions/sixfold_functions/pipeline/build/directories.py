@@ -16,7 +16,7 @@ from typing import ParamSpec, TypeVar
 
 from sixfold import errors
 from sixfold.files.lock import FileLock, LockHeldError
-from sixfold_functions import sandbox
+from sixfold_functions.shared import sandbox
 
 LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
 RETENTION_S = 30 * 24 * 3600

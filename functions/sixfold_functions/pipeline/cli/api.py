@@ -10,7 +10,7 @@ from sixfold.process import Process
 
 async def call_api(process: Process, operation: str, **parameters: object) -> Mapping[str, Any]:
     """Calls an operation in this process as the operator. Raises UsageError if the API rejects the call."""
-    from sixfold_functions.aws import frame  # slow, and the commands that only read do not need it
     from sixfold_functions.pipeline.api.service import CODEPIPELINE
+    from sixfold_functions.shared.aws import frame  # slow, and the commands that only read do not need it
 
     return await frame.call(process, CODEPIPELINE, operation, **parameters)

@@ -15,8 +15,8 @@ from rich.live import Live
 from sixfold import errors
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.git import GitPushed
 from sixfold_events.types.pipeline import PipelineTriggered
 from sixfold_functions.pipeline import client, model
@@ -552,9 +552,9 @@ async def retention(
 
     Example:  sixfold pipeline retention web 10
     """
-    from sixfold_functions.aws import frame  # slow, and the commands that only read do not need it
     from sixfold_functions.pipeline.api.executions import put_retention
     from sixfold_functions.pipeline.api.service import CODEPIPELINE
+    from sixfold_functions.shared.aws import frame  # slow, and the commands that only read do not need it
 
     if executions is not None:
         await frame.call_local(process, CODEPIPELINE, put_retention, name=pipeline, executions=executions)

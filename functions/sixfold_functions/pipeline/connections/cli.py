@@ -13,11 +13,11 @@ import typer
 
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
 from sixfold.tls import settings as tls_settings
-from sixfold.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold_functions.pipeline.catalog import Connection
@@ -68,8 +68,8 @@ def connect(
 
     Example:  sixfold pipeline connect github team/web --token-file token.txt
     """
-    from sixfold_functions.aws import frame
     from sixfold_functions.pipeline.api import connections, service
+    from sixfold_functions.shared.aws import frame
 
     token = _read_token(token_file)  # before the event loop starts, so that Ctrl-C ends the read
 
@@ -135,8 +135,8 @@ async def disconnect(
 
     Example:  sixfold pipeline disconnect web
     """
-    from sixfold_functions.aws import frame
     from sixfold_functions.pipeline.api import connections, service
+    from sixfold_functions.shared.aws import frame
 
     link = await frame.call_local(process, service.CODEPIPELINE, connections.delete, name=repository)
     view = styled(

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold.files.state_file import DamagedFileError, StateFile

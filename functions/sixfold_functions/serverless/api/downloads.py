@@ -9,7 +9,7 @@ import secrets
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from sixfold import credentials
+from sixfold.auth import credentials
 from sixfold.files import private_files
 from sixfold.files.content_store import ObjectNotFoundError
 from sixfold.files.state_file import StateFile

@@ -22,7 +22,6 @@ from sixfold.aws_lambda.request import (
     select_page,
 )
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_functions.catalog import Change
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api.aliases import list_numbers
@@ -34,6 +33,7 @@ from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.isolation import variables
 from sixfold_functions.serverless.isolation.role import resolve_role
 from sixfold_functions.serverless.model import LATEST, Application, Code, Configuration, Version
+from sixfold_functions.shared.catalog import Change
 
 FUNCTIONS_MAX = 1000
 VERSIONS_MAX = 1000

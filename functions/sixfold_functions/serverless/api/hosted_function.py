@@ -13,13 +13,13 @@ from sixfold.aws_lambda.api import RUNTIME
 from sixfold.aws_lambda.invoke import Outcome
 from sixfold.aws_lambda.request import Reference, Result, function_not_found_error
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
-from sixfold_functions.aws.operation import ApiRequest
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api import downloads
 from sixfold_functions.serverless.catalog import Catalog
 from sixfold_functions.serverless.invocation import connection, routing
 from sixfold_functions.serverless.isolation.variables import VariablesError, decrypt_variables
 from sixfold_functions.serverless.model import Application, Version
+from sixfold_functions.shared.aws.operation import ApiRequest
 
 ARCHITECTURE = {"aarch64": "arm64"}.get(platform.get_processor(), platform.get_processor())
 """Lambda's name for the processor of this machine."""

@@ -16,12 +16,12 @@ from sixfold.aws_lambda.request import (
 )
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.routes import Tags
-from sixfold_functions.aws.operation import ApiRequest
-from sixfold_functions.aws.tags import ErrorTemplate, TagRules
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless.api.hosted_function import HostedFunction
 from sixfold_functions.serverless.catalog import APPLICATIONS, Catalog
 from sixfold_functions.serverless.invocation import routing
+from sixfold_functions.shared.aws.operation import ApiRequest
+from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 
 TAG_RULES = TagRules(
     reserved_key=ErrorTemplate(INVALID, "The tag key {key} starts with aws:, which is reserved; use another key"),

@@ -16,13 +16,13 @@ from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import NO_RESOURCE, Permission, declare
 from sixfold.gateway.signed_requests import BUFFERED_BYTES_MAX
-from sixfold_functions.aws import frame
-from sixfold_functions.aws.operation import Access, Operation
 from sixfold_functions.serverless.api import aliases, concurrency, downloads, functions, tags
 from sixfold_functions.serverless.api.request import LambdaRequest
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import STORE
 from sixfold_functions.serverless.isolation.variables import VariablesError
+from sixfold_functions.shared.aws import frame
+from sixfold_functions.shared.aws.operation import Access, Operation
 
 OPERATIONS: dict[str, Operation[LambdaRequest]] = {
     **{name: Operation(run, Access.READ) for name, run in framework.READS.items()},

@@ -25,7 +25,6 @@ from sixfold.process import Process
 from sixfold.release.checks import protocol
 from sixfold.release.checks.protocol import Report, Request
 from sixfold.telemetry import logs
-from sixfold_functions import sandbox
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import catalog, changes
 from sixfold_functions.serverless.build import commands, installation
@@ -34,6 +33,7 @@ from sixfold_functions.serverless.isolation import permissions
 from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.isolation.limits import Limits
 from sixfold_functions.serverless.model import LIVE, CheckResult, Declaration, Version
+from sixfold_functions.shared import sandbox
 
 IMPORT_TIMEOUT_S = 60.0
 TIMEOUT_S = 300.0

@@ -18,11 +18,11 @@ import uv
 from packaging.utils import canonicalize_name
 
 from sixfold.telemetry import logs
-from sixfold_functions import sandbox
 from sixfold_functions.serverless.build import commands, package_index, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.requirements import FILE_BYTES_MAX, Pins, Requirements, read_pins
 from sixfold_functions.serverless.build.system_packages import SIXFOLD, Constraint
+from sixfold_functions.shared import sandbox
 
 TIMEOUT_S = 600.0
 """The time limit of resolving, and that of installing."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from sixfold.bus.base import TopicPartition
-from sixfold.garbage_collection import Collection, Garbage
+from sixfold.operations.garbage_collection import Collection, Garbage
 from sixfold_functions.serverless import catalog
 from sixfold_functions.serverless.build import installation, objects
 

@@ -13,8 +13,8 @@ from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import Bus, BusError, Record, Start, TopicPartition
 from sixfold.gateway.oldest_records import OldestRecordTimes
-from sixfold.pause import PauseReader
 from sixfold.process import Process
+from sixfold.worker.pause import PauseReader
 from sixfold_events import DecodeError
 from sixfold_events.types.system import ProcessMetricsReported
 from sixfold_functions.serverless.canary.reports import Reports

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.functions import Workers
+from sixfold.declaration.functions import Workers
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.topics import TICKS

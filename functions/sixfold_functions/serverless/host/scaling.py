@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from sixfold.functions import Workers
+from sixfold.declaration.functions import Workers
 from sixfold.worker.load import Load
 
 BUSY_SHARE = 0.9

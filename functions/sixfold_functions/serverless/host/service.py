@@ -11,14 +11,13 @@ from collections.abc import Awaitable, Callable
 import structlog
 from msgspec.structs import replace
 
-from sixfold.backoff import Backoff
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, BusError, TopicPartition
+from sixfold.concurrency.backoff import Backoff
 from sixfold.process import Process
 from sixfold.supervisor import control, member_names
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.runner import Reporter
-from sixfold_functions import sandbox
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.host.fork_server import ForkServerPool
@@ -29,6 +28,7 @@ from sixfold_functions.serverless.host.worker_group import WorkerGroup
 from sixfold_functions.serverless.invocation import server
 from sixfold_functions.serverless.isolation import launch, role
 from sixfold_functions.serverless.model import FunctionStatus, Sleep
+from sixfold_functions.shared import sandbox
 
 _LAST_STATUS_TIMEOUT_S = 2.0
 _ROLE_CHECK_S = 15.0

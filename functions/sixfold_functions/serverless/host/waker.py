@@ -25,7 +25,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusUnavailableError, Consumer, Record, TopicPartition, UnknownTopicError
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES, PAUSE_SUFFIX
 from sixfold.topics import TICKS, has_wildcard
 from sixfold.worker import topic_monitor
 from sixfold.worker.load import Idle, Load

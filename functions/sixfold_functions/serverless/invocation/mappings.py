@@ -16,8 +16,8 @@ from sixfold import clock as clocks
 from sixfold.aws_lambda import handler, invoke
 from sixfold.aws_lambda.execution_environment import HandlerReference
 from sixfold.bus.base import Record
-from sixfold.context import BatchContext
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.invocation.context import BatchContext
 from sixfold.worker.retry import AbandonedError
 from sixfold.worker.runner import RunningFunctions
 from sixfold_events.types.aws_lambda import EventSourceMappingChanged, FunctionInvocationRequested

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import structlog
 
-from sixfold import bus, credentials, errors
+from sixfold import bus, errors
+from sixfold.auth import credentials
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings

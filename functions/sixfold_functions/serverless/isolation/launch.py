@@ -25,10 +25,10 @@ from sixfold.files import private_files, system_file
 from sixfold.files.temporary import remove_directory, reserve_directory
 from sixfold.gateway.aws import account
 from sixfold.process import Process
-from sixfold_functions import sandbox
 from sixfold_functions.serverless.isolation import client_settings, role, variables
 from sixfold_functions.serverless.isolation.limits import FILES_MB_MAX, LimitedDirectory
 from sixfold_functions.serverless.model import Version
+from sixfold_functions.shared import sandbox
 
 if TYPE_CHECKING:
     from sixfold_functions.serverless.build.installation import Installation

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from sixfold import platform
 from sixfold.aws_lambda.execution_environment import ExceededLimit
 from sixfold.clock import Clock
-from sixfold_functions import disk_usage, process_memory
+from sixfold_functions.shared import disk_usage, process_memory
 
 THREADS_MAX = 1024
 """The limit for the threads of a process and its descendants. Each process has at least one."""

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import encryption, errors, topics
+from sixfold.auth.credentials import Principal
 from sixfold.bus import has_changelogs
 from sixfold.bus.acls import AccessList, Acl, get_namespace
 from sixfold.catalog import load_catalog
-from sixfold.credentials import Principal
-from sixfold.functions import INTERNAL_TOPIC_SUFFIXES
+from sixfold.declaration.functions import INTERNAL_TOPIC_SUFFIXES
 from sixfold.gateway.aws.account import format_kafka_arn
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process

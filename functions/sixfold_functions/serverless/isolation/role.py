@@ -20,8 +20,8 @@ from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.iam import client as iam
-from sixfold_functions.policy import trust_policy
 from sixfold_functions.serverless.model import Version
+from sixfold_functions.shared.policy import trust_policy
 
 SERVICE = trust_policy.FUNCTIONS
 _ECHO_CHARS_MAX = 200

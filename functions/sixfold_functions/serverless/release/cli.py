@@ -16,14 +16,14 @@ from msgspec.structs import asdict, replace
 
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
-from sixfold.waits import Wait
-from sixfold_functions.aws import frame
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import client
 from sixfold_functions.serverless.release import env_file, view
+from sixfold_functions.shared.aws import frame
 
 if TYPE_CHECKING:
     from sixfold_functions.serverless.health import Health

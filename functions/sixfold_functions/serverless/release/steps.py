@@ -19,7 +19,6 @@ from sixfold.publisher import Publisher
 from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_events import Tombstone
 from sixfold_events.types.serverless import ServerlessCatalogChanged
-from sixfold_functions.racing import race
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.canary.trial import Trial
 from sixfold_functions.serverless.catalog import (
@@ -47,6 +46,7 @@ from sixfold_functions.serverless.pauses import list_paused
 from sixfold_functions.serverless.release import latest, readiness
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import Plan
+from sixfold_functions.shared.racing import race
 
 T = TypeVar("T")
 

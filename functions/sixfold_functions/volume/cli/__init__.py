@@ -15,9 +15,9 @@ import typer
 from sixfold import errors
 from sixfold.cli import base, output, progress
 from sixfold.cli.command import Result, Verbatim, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery
 from sixfold_functions.volume.cli import backups as backup_commands
 from sixfold_functions.volume.cli import keys, nodes, records, retention, status

@@ -13,9 +13,9 @@ from sixfold import clock
 from sixfold import clock as clocks
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_functions.volume import discovery, settings
 from sixfold_functions.volume.backup import archive, restore
 from sixfold_functions.volume.backup import verify as backup_verify

@@ -11,8 +11,8 @@ from rich.table import Column, Table
 
 from sixfold import clock, errors
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeKeyAdded
 from sixfold_functions.volume import topics
 from sixfold_functions.volume.encryption.keyring import Keyring

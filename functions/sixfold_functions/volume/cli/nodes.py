@@ -15,8 +15,8 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import LATEST, Record, TopicPartition
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
-from sixfold.waits import Wait
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
 from sixfold_functions.volume import discovery, node_client, topics
 from sixfold_functions.volume.client import VolumeClient

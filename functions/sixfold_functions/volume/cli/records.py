@@ -14,8 +14,8 @@ import msgspec
 import typer
 
 from sixfold.cli import base, output
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError
-from sixfold.waits import Wait
 from sixfold_functions.volume import client, errors
 from sixfold_functions.volume.cli import status
 from sixfold_functions.volume.encryption.settings import read_settings

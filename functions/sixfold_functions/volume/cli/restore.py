@@ -14,8 +14,8 @@ from sixfold import clock, errors
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store, system_file
-from sixfold.waits import Wait
 from sixfold_functions.volume import client, discovery, disk, topics
 from sixfold_functions.volume.backup import archive, keys, object_format, system
 from sixfold_functions.volume.backup.restore import RestoreError

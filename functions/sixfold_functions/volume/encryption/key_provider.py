@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import structlog
 
-from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusUnavailableError
 from sixfold.clock import Clock
+from sixfold.concurrency.backoff import Backoff
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.errors import KeyServiceUnavailableError
 

@@ -16,8 +16,8 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import publisher
-from sixfold.backoff import Backoff
 from sixfold.bus.base import Bus, BusError, NewRecord
+from sixfold.concurrency.backoff import Backoff
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError

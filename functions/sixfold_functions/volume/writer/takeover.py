@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import structlog
 
 from sixfold import clock as clocks
-from sixfold.backoff import FULL_JITTER, Backoff
 from sixfold.bus.base import Bus
+from sixfold.concurrency.backoff import FULL_JITTER, Backoff
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeDurableAdvanced, VolumeEpochStarted, VolumeRedoBatch
 from sixfold_functions.volume import node_client, topics

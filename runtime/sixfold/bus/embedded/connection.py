@@ -21,10 +21,10 @@ import msgspec
 
 from sixfold import clock as clocks
 from sixfold import errors, platform
-from sixfold.backoff import Backoff
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, get_socket_path, protocol
-from sixfold.waits import Wait
+from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.waits import Wait
 
 if TYPE_CHECKING:
     from sixfold.bus.embedded.server import Server

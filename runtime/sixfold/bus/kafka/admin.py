@@ -30,7 +30,7 @@ from sixfold.bus.base import (
 from sixfold.bus.kafka import aiokafka_internals, auth, connection, pacing, topic_config, topic_versions
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import CONNECT_ATTEMPT_S, KafkaSettings
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
 
 _T = TypeVar("_T")
 

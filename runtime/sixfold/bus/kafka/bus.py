@@ -42,7 +42,7 @@ from sixfold.bus.kafka import (
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import readers, restore, store
 from sixfold.bus.kafka.topic_listing import TopicLister
-from sixfold.waits import Wait
+from sixfold.concurrency.waits import Wait
 
 
 class KafkaBus:

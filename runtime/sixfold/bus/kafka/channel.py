@@ -12,7 +12,6 @@ import structlog
 from aiokafka import errors as kafka
 
 from sixfold import clock as clocks
-from sixfold.backoff import Backoff
 from sixfold.bus import validation
 from sixfold.bus.base import BusUnavailableError, NewRecord, Record, RecordTooLargeError, TopicPartition
 from sixfold.bus.kafka import (
@@ -27,6 +26,7 @@ from sixfold.bus.kafka import (
     raw_protocol,
 )
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.concurrency.backoff import Backoff
 
 # Connections to the leaders of partitions.
 

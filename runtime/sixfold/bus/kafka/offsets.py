@@ -15,7 +15,7 @@ from sixfold.bus.base import Offsets, Start, TopicPartition
 from sixfold.bus.kafka import admin, aiokafka_internals, connection
 from sixfold.bus.kafka.connector import Connector
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
 
 OffsetLookup = Callable[[Any, Iterable[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 

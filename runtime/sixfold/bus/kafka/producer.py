@@ -28,7 +28,7 @@ from sixfold.bus.kafka import admin, aiokafka_internals, connection, topic_confi
 from sixfold.bus.kafka.sender import Append, OwnershipCheck, Sender
 from sixfold.bus.kafka.settings import KafkaSettings
 from sixfold.bus.kafka.state import changelog
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
 
 STOP_TIMEOUT_S = 5.0
 """How long a closing producer may take to flush."""

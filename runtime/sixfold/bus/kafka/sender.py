@@ -25,7 +25,7 @@ from aiokafka import errors as kafka
 from sixfold.bus.base import BusError, BusUnavailableError, FencedError, NewRecord, TopicPartition
 from sixfold.bus.kafka import aiokafka_internals, pacing
 from sixfold.bus.kafka.settings import KafkaSettings
-from sixfold.rate_budget import RateBudget
+from sixfold.concurrency.rate_budget import RateBudget
 
 CHECK_INTERVAL_S = 2.0
 """Interval at which waiting records are checked for progress."""

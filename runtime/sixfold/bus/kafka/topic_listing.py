@@ -14,7 +14,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from sixfold.bus.base import PartitionDescription, TopicDescription, TopicSpec
 from sixfold.bus.kafka import aiokafka_internals, topic_config
 from sixfold.bus.kafka.admin import TopicAdmin
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
 
 _T = TypeVar("_T")
 

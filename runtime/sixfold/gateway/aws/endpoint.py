@@ -20,7 +20,7 @@ from starlette.responses import Response
 from starlette.types import Scope
 
 from sixfold import errors
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway.aws import cbor, parser, s3, serializer, service, validation
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Address, Call, Handler, RejectionCallback, Service, UnknownOperation

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from botocore.loaders import JSONFileLoader, Loader
 from botocore.model import OperationModel, ServiceModel
 
-from sixfold.credentials import Principal
+from sixfold.auth.credentials import Principal
 from sixfold.gateway import permissions
 from sixfold.gateway.aws.errors import AwsError
 

@@ -5,19 +5,20 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from sixfold import encryption, errors, extras, key_by, topic_checks, topics
+from sixfold import encryption, errors, extras, topics, user_code
 from sixfold.bus.acls import Acl
 from sixfold.bus.base import TopicSpec
-from sixfold.cli import user_code
-from sixfold.functions import AnyFunction, DuplicateFunctionError
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction, DuplicateFunctionError
+from sixfold.declaration.topology import Topology
+from sixfold.invocation.resources import open_resources
 from sixfold.process import Process
 from sixfold.release import stored_functions
 from sixfold.release.checks import continuity, events, tables
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import FunctionInfo, Manifest, Report, Request
-from sixfold.resources import open_resources
 from sixfold.state.copartitioning import Copartitioning
-from sixfold.topology import Topology
+from sixfold.topics import checks as topic_checks
 from sixfold.worker import settings, start_offsets, topic_monitor
 from sixfold.workflows import check as workflow_check
 from sixfold.workflows.functions import WorkflowFunction

@@ -9,9 +9,9 @@ from __future__ import annotations
 import fnmatch
 from collections.abc import AsyncIterator, Iterable, Sequence
 
-from sixfold import key_by
 from sixfold.bus.base import EARLIEST, Start, TopicPartition
-from sixfold.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import BY_KEY_SUFFIX, TIMERS_TABLE, AnyFunction
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import Layout, Manifest, Report

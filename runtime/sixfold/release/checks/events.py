@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from sixfold import topics
 from sixfold.bus import reader
 from sixfold.bus.base import EARLIEST, Bus
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.release.checks.positions import add_position, locate
 from sixfold.release.checks.protocol import EventSchema, Request

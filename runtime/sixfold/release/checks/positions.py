@@ -6,8 +6,8 @@ import inspect
 from typing import Any
 
 from sixfold import tracebacks
-from sixfold.functions import AnyFunction
-from sixfold.key_by import KeyByFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.key_by import KeyByFunction
 from sixfold.workflows.functions import WorkflowFunction
 
 

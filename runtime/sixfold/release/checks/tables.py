@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.release.checks.positions import add_position, locate_function
 from sixfold.release.checks.protocol import Manifest
 from sixfold.workflows.functions import WorkflowFunction

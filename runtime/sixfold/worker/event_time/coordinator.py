@@ -13,7 +13,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors, origin
 from sixfold.bus.base import BusUnavailableError, FencedError, Record
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.telemetry.metrics import Counters
 from sixfold.worker.committer import Committer

@@ -6,7 +6,7 @@ from typing import Any
 
 from sixfold import errors, origin
 from sixfold.bus.base import BusError, Record
-from sixfold.effects import Effects
+from sixfold.invocation.effects import Effects
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.event_time.triggers import Triggers
 from sixfold.worker.executor import WorkerSlot

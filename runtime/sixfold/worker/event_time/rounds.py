@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from sixfold import clock as clocks
-from sixfold.backoff import Backoff
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Bus, TopicPartition
-from sixfold.functions import AnyFunction
+from sixfold.concurrency.backoff import Backoff
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.topology import Topology
 from sixfold.topics import has_wildcard
-from sixfold.topology import Topology
 
 FIRST_POLL_SHARE = 0.05
 """The first wait for an upstream function, as a share of the longest."""

@@ -7,13 +7,13 @@ import msgspec
 from sixfold import clock as clocks
 from sixfold import encryption, errors, origin, tracebacks
 from sixfold.bus.base import BusError, NewRecord, Record
-from sixfold.context import Context
-from sixfold.effects import Effects
-from sixfold.functions import AnyFunction
+from sixfold.declaration.functions import AnyFunction
+from sixfold.declaration.window_specs import WINDOW_END_HEADER
+from sixfold.invocation.context import Context
+from sixfold.invocation.effects import Effects
 from sixfold.process import Process
 from sixfold.state import windows
 from sixfold.telemetry.metrics import Counters
-from sixfold.window_specs import WINDOW_END_HEADER
 from sixfold.worker.committer import Committer
 from sixfold.worker.event_time.sequencer import Sequencer
 from sixfold.worker.partition import OutputValidator

@@ -24,12 +24,12 @@ from tests.support.waiting import eventually
 
 from sixfold import clock
 from sixfold_events.types.pipeline import ActionReported, Artifact, BuildRequested, Origin
-from sixfold_functions import sandbox
 from sixfold_functions.iam.capability import capability as iam
 from sixfold_functions.pipeline import handlers
 from sixfold_functions.pipeline.build import build_user, directories, logs
 from sixfold_functions.pipeline.build.artifacts import build_owner
 from sixfold_functions.pipeline.model import IN_PROGRESS, Action, BuildOptions, Files, TypeId, Work
+from sixfold_functions.shared import sandbox
 
 ROLE = "arn:aws:iam::000000000000:role/builder"
 WAIT = "touch begun; while [ ! -e go ]; do sleep 0.02; done"

@@ -19,7 +19,7 @@ from sixfold.bus.acls import AccessList, Acl
 from sixfold.bus.base import BusRejectedError, Cleanup, NewRecord, RecordTooLargeError, TopicPartition, TopicSpec
 from sixfold.bus.embedded import Settings, authorizer, protocol, record_batch
 from sixfold.bus.embedded.bus import EmbeddedBus
-from sixfold.request_reply import Client
+from sixfold.client.async_client import Client
 from sixfold_events.type_registry import TypeRegistry
 
 CLOCK = clocks.SystemClock()

@@ -9,16 +9,16 @@ import signal
 
 from msgspec.structs import replace
 
+from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.supervisor import control
-from sixfold.waits import Wait
 from sixfold_events.types.deploy import TrafficChangeRequested
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import catalog
 from sixfold_functions.deploy.api.request import Request
 from sixfold_functions.deploy.traffic import haproxy, service
 from sixfold_functions.deploy.traffic.balancer import publish
 from sixfold_functions.deploy.traffic.settings import Balancer
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 _POLL_S = 0.05
 

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from sixfold.errors import UsageError
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import client, model
 from sixfold_functions.deploy.api import configs, deployments
 from sixfold_functions.deploy.api.request import Request
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 _SOURCE = "/cli"
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 import uuid
 
 from sixfold.errors import UsageError
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import catalog, fleet
 from sixfold_functions.deploy.api.request import Request
 from sixfold_functions.deploy.entries import Fleet
 from sixfold_functions.deploy.traffic.servers import NAME
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 
 @local_operation("CreateFleet", Access.WRITE, secrets=("start", "stop"))

@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold.errors import UsageError
-from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import catalog, plan
 from sixfold_functions.deploy.api import applications, configs, groups, tags
 from sixfold_functions.deploy.api.request import Request, to_members
@@ -23,6 +22,7 @@ from sixfold_functions.deploy.entries import (
     Selection,
     TerminationOption,
 )
+from sixfold_functions.shared.aws.operation import Access, local_operation
 
 
 class GroupUpdate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -21,11 +21,12 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import credentials, errors, sigv4
+from sixfold import errors
+from sixfold.auth import credentials, sigv4
 from sixfold.cli import base, output
+from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.tls import trust
-from sixfold.waits import Wait
 from sixfold_functions.git import credential_helper
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from pathlib import Path
 from sixfold import clock as clocks
 from sixfold.bus.base import Bus, BusUnavailableError, TopicPartition
 from sixfold.bus.kafka.state import restore, store
-from sixfold.single_flight import SingleFlightLock
+from sixfold.concurrency.single_flight import SingleFlightLock
 
 FILE_PREFIX = "reader-"
 """The files of group members have a dot before their number, so a reader never takes one of them."""

@@ -1,0 +1,1 @@
+"""Credentials for the gateway, and signatures of requests."""

@@ -1,0 +1,1 @@
+"""Tasks, locks, waits and delays. These modules know nothing of events."""

@@ -1,0 +1,930 @@
+"""`@function` and `Function`: a handler with what it consumes, emits and guarantees.
+
+A `Function` is frozen data and can still be called like its handler. `@function` registers it nowhere: `app.py` groups
+functions, `worker/worker.py` runs them, and `worker/retry.py` decides about failed records. This module also defines
+the options `Batch`, `Breaker` and `Retry`, and rejects declarations that contradict themselves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import enum
+import fnmatch
+import inspect
+import itertools
+import re
+import types
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Generic, Literal, NamedTuple, Never, ParamSpec, TypeVar, cast, get_args
+
+from sixfold import errors, row_codec
+from sixfold.bus.base import EARLIEST, LATEST, Start
+from sixfold.declaration import filters, handler_types, rates, schedule
+from sixfold.declaration.window_specs import Spec
+from sixfold_events import AnyEvent, Event, Tombstone, is_event_class, models
+from sixfold_events.event import EVENT_CLASS_HINT, get_encrypted_fields
+from sixfold_events.types.system import ScheduleFired
+
+
+@dataclass(frozen=True, kw_only=True)
+class Batch:
+    """How many records one call of the handler gets, as in Lambda's event source mappings.
+
+    The handler is called once the batch has `size` records or `bytes_max` bytes, or `window_s` after its first record
+    arrived.
+    """
+
+    size: int = 100
+    """1 to 10,000, as Lambda's BatchSize."""
+    window_s: float = 0.5
+    """0 to 300 seconds. Lambda's default for Kafka is 500 ms. 0 takes the records that are available now."""
+    bytes_max: int = 6_000_000
+    """Total size of the values, plus 200 bytes for each record; the default is Lambda's payload limit. A single record
+    may be larger."""
+    bisect: bool = False
+    """Split a failed batch in two halves and retry each, which isolates a bad record. Lambda's
+    BisectBatchOnFunctionError."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Breaker:
+    """A circuit breaker: stops calling the handler while a dependency is down.
+
+    While the breaker is open, the function's partitions are paused. Records wait in order and use up no attempt. After
+    each pause, one record is tried, and this counts as an attempt of that record. After its last attempt, the record
+    goes to the dead-letter topic. With the defaults, this happens after an outage of about three minutes. Set
+    `Retry(attempts_max=…)` to survive longer outages.
+    """
+
+    failure_threshold: int = 5
+    """The breaker opens after this many failed attempts in a row."""
+    reset_timeout_s: float = 5.0
+    """How long the breaker stays open at first. The time doubles after each failed trial."""
+    pause_max_s: float = 300.0
+    on: tuple[type[BaseException], ...] = (errors.TemporaryError, OSError, TimeoutError)
+    """Exceptions that count as a failure of a dependency. Other exceptions neither open nor close the breaker."""
+
+
+Mode = Literal["in_place", "topic"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Retry:
+    """How often and when a failed record is retried before it goes to the dead-letter topic."""
+
+    attempts_max: int = 10
+    """Attempts in total, including the first. The default is Lambda's limit for Kafka sources with an on-failure
+    destination."""
+    backoff_s: float = 0.2
+    """Wait before the second attempt. The wait doubles after each further attempt."""
+    backoff_max_s: float = 30.0
+    """Longest wait between two attempts."""
+    jitter: float = 0.2
+    """Share by which each wait is randomly longer or shorter, so that failed records are not all retried at the same
+    moment."""
+    mode: Mode = "in_place"
+    """Where a record waits for its next attempt. `in_place`: in its partition; records that must stay in order wait
+    behind it. `topic`: outside its partition; it returns through the topic `NAME.retry`, and later records are handled
+    meanwhile."""
+    age_max_s: float | None = None
+    """A record older than this, by its timestamp, goes to the dead-letter topic instead of being tried. None: no
+    limit."""
+
+    @property
+    def validation_error(self) -> str:
+        """Error message for the first invalid value; empty if all values are valid."""
+        if self.mode not in get_args(Mode):
+            return f"mode={self.mode!r}, expected one of {', '.join(get_args(Mode))}"
+        if self.attempts_max < 1:
+            return f"attempts_max is {self.attempts_max}, expected 1 or more; the first attempt counts"
+        if not (self.backoff_s >= 0 and self.backoff_max_s >= 0):  # also true for NaN
+            return (
+                f"backoff_s is {self.backoff_s:g} and backoff_max_s {self.backoff_max_s:g}, expected 0 or more seconds"
+            )
+        if not 0 <= self.jitter <= 1:
+            return f"jitter is {self.jitter:g}, expected a share from 0 to 1"
+        if self.age_max_s is not None and self.age_max_s <= 0:
+            return f"age_max_s is {self.age_max_s:g}, expected more than 0 seconds, or None"
+        return ""
+
+
+class Workers(NamedTuple):
+    """The range of worker processes that the system runs for a released function."""
+
+    min: int
+    """With 0, the function sleeps while it has no work."""
+    max: int
+    """It never gets more workers than it has partitions."""
+
+
+WorkerCount = int | tuple[int, int]
+ONE_WORKER = Workers(1, 1)
+"""The default with stored state, which moves whenever the workers change."""
+STATELESS_WORKERS = Workers(1, 6)
+"""The default without stored state. A topic has six partitions by default."""
+WORKERS_MAX = 64
+
+
+def parse_workers(name: str, workers: object, default: Workers) -> Workers:
+    """Converts the option `workers=` of the function `name`. Raises FunctionDefinitionError."""
+    if workers is None:
+        return default
+    counts = tuple(workers) if isinstance(workers, list | tuple) else (workers, workers)
+    is_pair = len(counts) == 2 and all(type(count) is int for count in counts)
+    if not is_pair or not 0 <= counts[0] <= counts[1] or not 1 <= counts[1] <= WORKERS_MAX:
+        raise FunctionDefinitionError(
+            f"{name}: workers={workers!r}, expected a number from 1 to {WORKERS_MAX}, or a minimum and a maximum as in "
+            "workers=(0, 6)"
+        )
+    return Workers(*counts)
+
+
+def accepts_arguments(target: Callable[..., Any], count: int) -> bool:
+    """Whether `target` can be called with `count` positional arguments."""
+    with contextlib.suppress(ValueError):  # no signature is available for functions written in C
+        try:
+            handler_types.get_signature(target).bind(*[None] * count)
+        except TypeError:
+            return False
+    return True
+
+
+def is_async(target: Callable[..., Any]) -> bool:
+    """Whether `target` is defined with `async def`, also below a decorator or as the method `__call__`."""
+    layers = (target, inspect.unwrap(target), type(target).__call__)
+    return any(inspect.iscoroutinefunction(layer) or inspect.isasyncgenfunction(layer) for layer in layers)
+
+
+def format_callable(target: object) -> str:
+    """Returns the name of a handler, an opener or a hook. It never shows arguments, which may be secret."""
+    target = getattr(target, "func", target)  # of `functools.partial`
+    return getattr(target, "__name__", None) or f"an instance of {type(target).__name__}"
+
+
+BY_KEY_SUFFIX = ".by-key"
+PAUSE_SUFFIX = ".sixfold-pause"
+HANDLED_SUFFIX = ".dlq-handled"
+RATE_SUFFIX = ".sixfold-rate"
+INTERNAL_TOPIC_SUFFIXES = (".dlq", ".retry", ".changelog", BY_KEY_SUFFIX, PAUSE_SUFFIX, HANDLED_SUFFIX, RATE_SUFFIX)
+"""Suffixes of topics that belong to a function. Topic patterns do not match them."""
+DEDUPE_S = 300.0
+"""Five minutes, the deduplication interval of SQS FIFO queues."""
+TIMERS_TABLE = "sixfold-timers"
+"""Table in which `state/timers.py` stores scheduled events. Functions cannot declare it."""
+SEEN_TABLE = "sixfold-seen"
+"""Table in which `state/deduplication.py` stores the ids of handled events. Functions cannot declare it."""
+NAMED_TIMERS_TABLE = "sixfold-named-timers"
+"""Table without rows. Its partition count is read by `state/copartitioning.py`. Functions cannot declare it."""
+PROGRESS_TABLE = "sixfold-progress"
+"""Table with the checkpoints of time order (`worker/event_time/`). Functions cannot declare it."""
+INTERNAL_TABLES = (TIMERS_TABLE, SEEN_TABLE, NAMED_TIMERS_TABLE, PROGRESS_TABLE)
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+Ordering = Literal["partition", "key", "none", "time"]
+DecryptErrorPolicy = Literal["error", "keep"]
+Delivery = Literal["at-least-once", "effectively-once", "exactly-once"]
+StartName = Literal["earliest", "latest"]
+Opener = Callable[..., Any]
+"""Opens a resource. It takes no argument, or the `Process`. See docs/guides/resources.md."""
+Hook = Callable[[Any, Any], Any]
+"""A generator function `hook(event, ctx)`, async or plain. The handler runs at its `yield`."""
+EventTypes = type[AnyEvent] | types.UnionType | Sequence[type[AnyEvent]]
+TableDeclaration = str | Sequence[str] | Mapping[str, Any]
+
+
+class Broadcast(enum.Enum):
+    """The type of `ALL`."""
+
+    ALL = "all"
+
+
+ALL: Final = Broadcast.ALL
+"""In `key_by=`, in place of a field: each partition of the function gets every event of this type."""
+KeyBy = Mapping[type[Any], str | Broadcast]
+
+
+class DuplicateFunctionError(errors.SixfoldError):
+    """Two functions of an app, or on one bus, have the same name. They would share a consumer group."""
+
+
+class FunctionDefinitionError(errors.SixfoldError, TypeError):
+    """A function's declaration contradicts itself. The message names the function and the fix."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)  # compared by identity: fields may hold unhashable values
+class Function(Generic[P, R]):
+    """A handler with its declaration. Calling it calls the handler."""
+
+    name: str
+    """Name in the consumer group, logs, metrics and command line, for example `pipeline.source`."""
+    handler: Callable[P, R]
+    on: tuple[type[Event], ...]
+    """Event types that the function consumes."""
+    raw_topics: tuple[str, ...] = ()
+    """Topics whose records the handler gets undecoded, as `Record`. `on` is then empty."""
+    emits: tuple[type[Event], ...] = ()
+    """Event types that the handler may emit. Emitting another type raises UndeclaredEmitError."""
+    replies: tuple[type[Event], ...] = ()
+    """Event types that the handler may return as the reply to a request; see `request_reply.py`."""
+    reads: tuple[type[Event], ...] = ()
+    """Event types whose topics the handler reads itself, in addition to its input. `sixfold kafka-acls` grants the
+    access."""
+    deletes: tuple[type[Event], ...] = ()
+    """Event types from whose topics the handler deletes records. `sixfold kafka-acls` grants that, and access to the
+    progress of the functions that consume them."""
+    topic_patterns: tuple[str, ...] = ()
+    """Patterns of topic names, with `*` for any text. If set, the event types are read from all matching topics instead
+    of their own topics."""
+    key_by: KeyBy = field(default_factory=dict)
+    """Event types that the function gets under another key, each with the field that becomes the key, or with `ALL`.
+    The function `NAME.key-by` copies them to the topic `NAME.by-key`."""
+    ordering: Ordering = "partition"
+    """What is handled in order: the records of a partition, the records of a key, or nothing."""
+    delay_s: float = 1.0
+    """With `ordering="time"`: how long an event waits for earlier events that have not reached the log yet."""
+    concurrency: int = 1
+    """Maximum number of handlers that run at once in a worker, over all partitions. With `ordering="partition"`, at
+    most one per partition."""
+    workers: Workers = STATELESS_WORKERS
+    """How many processes run it after `sixfold release`, depending on its load. `sixfold run` is always one worker."""
+    retry: Retry = field(default_factory=Retry)
+    timeout_s: float = 60.0
+    """Time limit of one attempt. After it, the attempt is cancelled and counts as failed."""
+    start: Start = EARLIEST
+    """Where a consumer group without committed offsets starts."""
+    tables: tuple[str, ...] = ()
+    """Tables that `ctx.table` may open. They exclude `ordering="none"`."""
+    table_types: Mapping[str, Any] = field(default_factory=dict)
+    """The type of the values of each table that declares one, as in `tables={"totals": Decimal}`."""
+    shared_tables: tuple[str, ...] = ()
+    """Those of `tables` whose rows belong to no key: each partition has its own copy, which all its events share. In
+    other tables, a row's key must be the event's key, or begin with it and `/`."""
+    windows: tuple[Spec, ...] = ()
+    """Windows that `ctx.window` may open; see `window_specs.py`. They need `ordering="time"`. Each is stored in the
+    table with its name, which `@function` adds to `tables`."""
+    standby: bool = False
+    """Keep standby replicas on Kafka: each worker copies the table rows of partitions that other workers own. After a
+    rebalance it then reads only the last seconds of changes. Without effect on the embedded bus, which stores the state
+    itself."""
+    batch: Batch | None = None
+    """If set, the handler is called as `handler(events, ctx)` with several events; see `sixfold.BatchContext`."""
+    filter: tuple[filters.Pattern, ...] = ()
+    """Event filters; see `filters.py`. A record is handled if it matches at least one of them, or if there are none."""
+    breaker: Breaker | None = None
+    """Pauses the function while a dependency is down; see `Breaker`."""
+    rate: rates.Rate | None = None
+    """Limit on the calls of the handler over all workers. Each attempt counts, and a batch is one call. See
+    docs/guides/rate-limits.md."""
+    on_failure: str | None = None
+    """Topic for records that could not be handled. None: `NAME.dlq`."""
+    cpu_bound: bool = False
+    """Run a sync handler in `concurrency` separate processes instead of threads. A timeout kills the process."""
+    delivery: Delivery = "at-least-once"
+    """What happens after a crash or when an event arrives twice.
+
+    - `at-least-once`: a record may be handled again. It then emits events with the same ids.
+    - `effectively-once`: an event is skipped if one with the same source and id was handled within `dedupe_s`.
+    - `exactly-once`: emitted events, table rows and the offset are committed in one transaction, also on Kafka.
+      Consumers must read committed records only."""
+    dedupe_s: float = DEDUPE_S
+    """How long `effectively-once` remembers an event, in seconds. Older ids are dropped earlier if more than 2 million
+    newer events arrived in partitions of the same number. Each id takes eight bytes of memory."""
+    on_decrypt_error: DecryptErrorPolicy = "error"
+    """What happens to an event with an encrypted field that this process may not decrypt. `error`: it goes to the
+    dead-letter topic. `keep`: the handler gets an `EncryptedValue`."""
+    tombstones: bool = False
+    """Whether the handler also gets deletions of keys: a `sixfold.Tombstone` in place of an event. Without it, records
+    without a value are skipped."""
+    every: schedule.Schedule | None = None
+    """Schedule on which the handler is called with a `ScheduleFired` event, in addition to its input."""
+    resources: tuple[Opener, ...] = ()
+    """Openers of the resources that `ctx.resource` may return. They are opened in this order, before the first event."""
+    around: tuple[Hook, ...] = ()
+    """Hooks that run around each call of the handler. The first is the outermost."""
+    returns_value: bool = False
+    """Whether the handler's return annotation has a type that is no event: a result for direct invocations."""
+    prepare: Callable[[Any], Awaitable[None]] | None = None
+    """Awaited with the `BatchContext` before each call of a batch handler. Its duration does not count toward
+    `timeout_s`."""
+    summary: str = ""
+    """First paragraph of the handler's docstring, as one line."""
+    handles_wrong_partition: bool = False
+    """Whether the handler itself rejects an event whose key belongs to another partition. For other functions with
+    state by key, such an event stops the worker. Set it where an untrusted publisher could stop the function this
+    way."""
+    extension: Callable[[Any], Any] | None = None
+    """Creates the object that handles records in place of `handler`; see `worker/extension.py`."""
+    awaits: tuple[AnyFunction, ...] = ()
+    """A timer fires only after these functions have handled what their topics held at its due time."""
+    has_small_buffers: bool = False
+    """Whether its worker holds few records and rows in memory; see `WorkerSettings.shrink_buffers`."""
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self.handler(*args, **kwargs)
+
+    @property
+    def module(self) -> str:
+        """Name of the module that defines the handler."""
+        return self.handler.__module__
+
+    @property
+    def calls_user_code(self) -> bool:
+        """Whether the resources and hooks of its app apply to it. A Lambda handler has no context for them."""
+        return bool(self.on)
+
+    @property
+    def has_plain_code(self) -> bool:
+        """Whether its plain hooks run in a thread."""
+        return not is_async(self.handler) and not self.cpu_bound
+
+    @property
+    def filtered_classes(self) -> tuple[type[Event], ...]:
+        """The types to which `filter` applies."""
+        return tuple(cls for cls in self.on if cls is not ScheduleFired)
+
+    @property
+    def guarded_topics(self) -> tuple[str, ...]:
+        """Topics that must be empty when the function first reads them, because the user has not set `start=`."""
+        return ()
+
+    @property
+    def earliest_topics(self) -> tuple[str, ...]:
+        """Topics that it first reads from their beginning, whatever `start` is."""
+        return ()
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        """Topics that the function consumes, without duplicates. With `topic_patterns`, only that of its schedule."""
+        if self.topic_patterns:
+            return () if self.every is None else (ScheduleFired.__event__.topic,)
+        return tuple(dict.fromkeys((*map(self.get_input_topic, self.on), *self.raw_topics)))
+
+    def get_input_topic(self, cls: type[Event]) -> str:
+        """Returns the topic from which the function reads the event type `cls`, unless it has `topic_patterns`."""
+        return self.by_key_topic if cls in self.key_by else cls.__event__.topic
+
+    @property
+    def by_key_topic(self) -> str:
+        """Topic from which the function reads the event types in `key_by`."""
+        return self.name + BY_KEY_SUFFIX
+
+    @property
+    def event_classes(self) -> tuple[type[Event], ...]:
+        """The classes that its process must know to decode and encode the function's events."""
+        return (*self.on, *self.emits, *self.replies, *self.reads)
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        """Topics of the events that the function emits, without duplicates."""
+        return tuple(dict.fromkeys(cls.__event__.topic for cls in self.emits))
+
+    @property
+    def feedback_topics(self) -> frozenset[str]:
+        """Topics on which a time-ordered function consumes event types that it emits, for example from its timers."""
+        if self.ordering != "time":
+            return frozenset()
+        topics = {cls.__event__.topic for cls in self.emits if cls in self.on and cls not in self.key_by}
+        return frozenset(topics.intersection(self.resolve_sources(topics)))
+
+    @property
+    def retry_topic(self) -> str:
+        """Topic for records that return to this function: delayed retries and redriven dead letters.
+
+        With `Retry(mode="in_place")`, it exists only after a dead letter was redriven.
+        """
+        return f"{self.name}.retry"
+
+    @property
+    def uses_retry_topic(self) -> bool:
+        """Whether a failed record waits for its next attempt outside its partition, and returns via a retry topic."""
+        return self.retry.mode == "topic"
+
+    @property
+    def sources(self) -> tuple[str, ...]:
+        """Returns the topics that the function always reads: its input topics, and its retry topic if it uses one."""
+        return (*self.topics, self.retry_topic) if self.uses_retry_topic else self.topics
+
+    def resolve_sources(self, names: Collection[str]) -> tuple[str, ...]:
+        """Returns the topics that the function consumes, if `names` are the topics on the bus.
+
+        These are its declared topics, the topics that match its patterns, and its retry topic if that is used or
+        exists. Patterns do not match the topics that belong to a function, such as dead-letter topics.
+        """
+        topics = [
+            name
+            for name in (sorted(names) if self.topic_patterns else ())
+            if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.topic_patterns)
+            and not name.endswith(INTERNAL_TOPIC_SUFFIXES)
+            and name not in (self.on_failure, *self.topics)
+        ]
+        if not self.uses_retry_topic and self.retry_topic in names:
+            topics.append(self.retry_topic)
+        return (*topics, *self.sources)
+
+    @property
+    def has_keyed_state(self) -> bool:
+        """Whether the function stores state that later events find by their key.
+
+        Named timers do not count, because a function does not declare them.
+        """
+        return bool(self.tables) or self.delivery == "effectively-once"
+
+    @property
+    def dead_letter_topic(self) -> str:
+        """Topic for records that the function could not handle."""
+        return self.on_failure or f"{self.name}.dlq"
+
+
+def function(
+    *positional: Never,
+    on: EventTypes = (),
+    emits: EventTypes = (),
+    replies: EventTypes = (),
+    reads: EventTypes = (),
+    deletes: EventTypes = (),
+    topics: str | Sequence[str] = (),
+    name: str | None = None,
+    key_by: KeyBy | None = None,
+    ordering: Ordering | None = None,
+    delay_s: float = 1.0,
+    concurrency: int = 1,
+    workers: WorkerCount | None = None,
+    retry: Retry | None = None,
+    timeout_s: float = 60.0,
+    start: Start | StartName | datetime.datetime = EARLIEST,
+    tables: TableDeclaration = (),
+    shared_tables: TableDeclaration = (),
+    windows: Spec | Sequence[Spec] = (),
+    resources: Opener | Sequence[Opener] = (),
+    around: Hook | Sequence[Hook] = (),
+    standby: bool = False,
+    batch: Batch | None = None,
+    filter: filters.Pattern | Sequence[filters.Pattern] = (),  # noqa: A002 (Lambda's word for it)
+    breaker: Breaker | None = None,
+    rate: str | None = None,
+    on_failure: str | None = None,
+    cpu_bound: bool = False,
+    delivery: Delivery | None = None,
+    dedupe_s: float = DEDUPE_S,
+    on_decrypt_error: DecryptErrorPolicy = "error",
+    tombstones: bool = False,
+    every: str | datetime.timedelta | schedule.Schedule | None = None,
+) -> Callable[[Callable[P, R]], Function[P, R]]:
+    """Declares a handler `handler(event, ctx)`, async or sync. Sync handlers run in a thread::
+
+        @function(on=OrderPlaced, emits=[OrderAccepted])
+        async def accept(order: OrderPlaced, ctx: Context) -> None:
+            ctx.emit(OrderAccepted(order_id=order.order_id))
+
+    Options are explained at the fields of `Function`. In addition:
+
+    - `on`: by default the annotation of the handler's first parameter: a type, a union, or a list of them for `batch`.
+      Without options, write `@function()`.
+    - `emits`: the event types of the return annotation are added. A returned event or list of events is emitted.
+    - `topics`: patterns such as "orders.*". The event types are read from every matching topic, also from topics
+      created later.
+    - `ordering`: by default "time" for functions with `windows` or `key_by`, and "partition" for others.
+    - `workers`: `(min, max)`, or one number for both. By default `(1, 6)`, but 1 with `tables`, `windows` or
+      `delivery="effectively-once"`. See docs/guides/scaling.md.
+    - `key_by`: for example `{Order: "customer", Rate: ALL}`; see docs/guides/co-partitioning.md.
+    - `replies`: the handler may return an event of these types. It is sent to the caller of `Client.request`.
+    - `tables`, `shared_tables`: a name, several names, or a mapping from names to the types of their values.
+    - `cpu_bound`: the function must be defined at the top level of its module and cannot have tables.
+    - `delivery`: by default "effectively-once" for functions with `tables` or `windows`, because handling an event
+      twice would corrupt them, and "at-least-once" for others.
+    - `every`: a cron expression in UTC, a `timedelta`, or a `Cron` with a time zone.
+    - `rate`: for example "50/s", "100/10s", "600/m", "1/h" or "1000/d".
+    - `start`: "earliest", "latest" or a time with a zone.
+
+    Raises FunctionDefinitionError if the declaration contradicts itself.
+    """
+    if positional:
+        raise FunctionDefinitionError("expected only keyword arguments; write @function() or @function(on=OrderPlaced)")
+    specs = _to_specs(windows)
+
+    def declare(handler: Callable[P, R]) -> Function[P, R]:
+        function_name = name or format_callable(handler).replace("_", "-")
+        event, result = handler_types.read_annotations(handler)
+        consumed = _to_types(on)
+        if every is None or any(is_event_class(member) for member in event.members):
+            consumed = _select_consumed(function_name, consumed, event)
+        if every is not None and ScheduleFired not in consumed:
+            consumed = (*consumed, ScheduleFired)
+        declared = Function(
+            name=function_name,
+            handler=handler,
+            on=consumed,
+            emits=_add_returned(_to_types(emits), _to_types(replies), result),
+            replies=_to_types(replies),
+            reads=_to_types(reads),
+            deletes=_to_types(deletes),
+            topic_patterns=(topics,) if isinstance(topics, str) else tuple(topics),
+            ordering=ordering or ("time" if specs or key_by else "partition"),
+            key_by=_to_key_by(key_by),
+            delay_s=delay_s,
+            concurrency=concurrency,
+            retry=retry or Retry(),
+            timeout_s=timeout_s,
+            start=parse_start(start),
+            tables=(*_to_names(tables), *_to_names(shared_tables), *(spec.name for spec in specs)),
+            table_types=_to_table_types(tables) | _to_table_types(shared_tables),
+            shared_tables=_to_names(shared_tables),
+            windows=specs,
+            resources=to_tuple(resources),
+            around=to_tuple(around),
+            returns_value=any(
+                not is_event_class(member) and member not in (Event, Tombstone) for member in result.members
+            ),
+            standby=standby,
+            batch=batch,
+            filter=(filter,) if isinstance(filter, Mapping) else tuple(filter),
+            breaker=breaker,
+            rate=_parse_rate(rate),
+            on_failure=on_failure,
+            cpu_bound=cpu_bound,
+            delivery=delivery or ("effectively-once" if tables or shared_tables or specs else "at-least-once"),
+            dedupe_s=dedupe_s,
+            on_decrypt_error=on_decrypt_error,
+            tombstones=tombstones,
+            every=_parse_schedule(every),
+            summary=(inspect.getdoc(handler) or "").partition("\n\n")[0].replace("\n", " "),
+        )
+        default_workers = ONE_WORKER if declared.has_keyed_state else STATELESS_WORKERS
+        declared = replace(declared, workers=parse_workers(function_name, workers, default_workers))
+        if declared.cpu_bound and declared.resources:
+            raise FunctionDefinitionError(
+                f"{function_name}: cpu_bound=True cannot have resources=, because the handler runs in another process; "
+                "load what it needs in its module, or in a function with @functools.cache"
+            )
+        check(declared)
+        _check_annotations(declared, event, result)
+        return declared
+
+    return declare
+
+
+def extend(function: AnyFunction, resources: tuple[Opener, ...], around: tuple[Hook, ...]) -> AnyFunction:
+    """Returns `function` with the `resources` and hooks of its app before its own. Raises FunctionDefinitionError."""
+    if not (resources or around) or not function.calls_user_code:
+        return function
+    extended = replace(function, resources=(*resources, *function.resources), around=(*around, *function.around))
+    _check_resources_and_hooks(extended)
+    return extended
+
+
+def _to_types(classes: EventTypes) -> tuple[type[Event], ...]:
+    items = (
+        classes
+        if isinstance(classes, Iterable) and not isinstance(classes, type | str) and not get_args(classes)
+        else [classes]
+    )
+    return tuple(member for item in items for member in handler_types.list_members(item))
+
+
+def to_tuple(value: T | Sequence[T]) -> tuple[T, ...]:
+    """Returns the items of an option that takes one item, or a list or tuple of them."""
+    return tuple(value) if isinstance(value, list | tuple) else (cast("T", value),)
+
+
+def _select_consumed(
+    name: str, on: tuple[type[Event], ...], annotation: handler_types.Annotation
+) -> tuple[type[Event], ...]:
+    """Returns `on`, or else the event types of the handler's `annotation`. Raises FunctionDefinitionError."""
+    if on:
+        return on
+    members = [member for member in annotation.members if member is not Tombstone]
+    if members and all(map(is_event_class, members)):
+        return tuple(members)
+    others = ", ".join(format_callable(member) for member in members if not is_event_class(member))
+    raise FunctionDefinitionError(
+        f"{name}: on= is empty, so expected event types as the annotation of the handler's first parameter, found "
+        f"{annotation.problem or others or 'none'}; define or import the event types before the handler, "
+        "declare a model with event_type(…), or set on="
+    )
+
+
+def _add_returned(
+    emits: tuple[type[Event], ...], replies: tuple[type[Event], ...], result: handler_types.Annotation
+) -> tuple[type[Event], ...]:
+    """Returns `emits` with the event types of the handler's return annotation that no option covers."""
+    declared = [cls for cls in (*emits, *replies) if isinstance(cls, type)]
+    returned = filter(is_event_class, result.members)
+    return (*emits, *(member for member in returned if not any(issubclass(cls, member) for cls in declared)))
+
+
+def _check_annotations(
+    function: Function[Any, Any], event: handler_types.Annotation, result: handler_types.Annotation
+) -> None:
+    """Raises FunctionDefinitionError if the handler's annotations contradict the options."""
+    rejected = [cls.__name__ for cls in function.on if not event.accepts(cls)]
+    annotated = filter(is_event_class, event.members)
+    missing = [member.__name__ for member in annotated if not any(issubclass(cls, member) for cls in function.on)]
+    undeclared = [member.__name__ for member in result.members if _is_undeclared_model(member, function)]
+    if function.batch is None and event.is_list:
+        problem = "the handler takes a list, but batch= is not set; add batch=Batch()"
+    elif function.batch is not None and not event.is_list and any(map(is_event_class, event.members)):
+        problem = "with batch=, the handler gets a list of events; annotate its first parameter with list[…]"
+    elif function.batch is not None and any(map(is_event_class, result.members)):
+        problem = "a batch handler cannot return events, because each belongs to one record; use ctx[index].emit"
+    elif undeclared and any(map(is_event_class, result.members)):
+        problem = (
+            f"the handler returns events, but {', '.join(undeclared)} is no event type; declare it with event_type(…)"
+        )
+    elif rejected:
+        members = " | ".join(map(format_callable, event.members))
+        problem = f"it consumes {', '.join(rejected)}, but the handler's event is annotated as {members}; correct one"
+    elif missing:
+        problem = f"the handler's event is annotated as {', '.join(missing)}, which on= lacks; add it, or remove on="
+    elif Tombstone in event.members and not function.tombstones:
+        problem = "the handler's event is annotated as Tombstone, but deletions are skipped; add tombstones=True"
+    else:
+        return
+    raise FunctionDefinitionError(f"{function.name}: {problem}")
+
+
+def _is_undeclared_model(cls: Any, function: Function[Any, Any]) -> bool:
+    """Whether `cls` is a Struct or a model, and neither an event type nor a base class of one that `function` sends."""
+    if not models.has_fields(cls) or is_event_class(cls) or cls is Tombstone:
+        return False
+    return not any(issubclass(output, cls) for output in (*function.emits, *function.replies))
+
+
+def _to_names(tables: TableDeclaration) -> tuple[str, ...]:
+    return (tables,) if isinstance(tables, str) else tuple(tables)
+
+
+def _to_table_types(tables: TableDeclaration) -> dict[str, Any]:
+    if not isinstance(tables, Mapping):
+        return {}
+    return {name: value_type for name, value_type in tables.items() if value_type is not Any}
+
+
+def _to_specs(windows: Spec | Sequence[Spec]) -> tuple[Spec, ...]:
+    specs = tuple(windows) if isinstance(windows, list | tuple) else (windows,)
+    for spec in specs:
+        if not isinstance(spec, Spec):
+            raise FunctionDefinitionError(
+                f"windows= contains {spec!r}, expected Tumbling(…), Hopping(…), Sliding(…) or Session(…)"
+            )
+    return cast("tuple[Spec, ...]", specs)
+
+
+def _to_key_by(key_by: object) -> KeyBy:
+    if key_by is None:
+        return {}
+    if not isinstance(key_by, Mapping):
+        raise FunctionDefinitionError(
+            f'key_by={key_by!r}, expected event types with fields, as in {{Order: "customer"}}'
+        )
+    return dict(key_by)
+
+
+def parse_start(start: Start | StartName | datetime.datetime) -> Start:
+    """Converts the option `start=` of `@function` to the position where a new consumer group starts reading.
+
+    Raises FunctionDefinitionError for an unknown name, or for a time without a time zone.
+    """
+    if isinstance(start, Start):
+        return start
+    if isinstance(start, datetime.datetime):
+        if start.tzinfo is None:
+            raise FunctionDefinitionError(
+                f"start={start.isoformat()} has no time zone; add one, for example datetime.UTC"
+            )
+        return Start("timestamp", round(start.timestamp() * 1000))
+    names = {"earliest": EARLIEST, "latest": LATEST}
+    if start not in names:
+        raise FunctionDefinitionError(f'start={start!r}, expected "earliest", "latest" or a datetime with a zone')
+    return names[start]
+
+
+def _parse_schedule(every: str | datetime.timedelta | schedule.Schedule | None) -> schedule.Schedule | None:
+    try:
+        return None if every is None else schedule.parse(every)
+    except schedule.ScheduleError as error:
+        raise FunctionDefinitionError(f"every: {error}") from error
+
+
+def _parse_rate(rate: str | None) -> rates.Rate | None:
+    try:
+        return None if rate is None else rates.parse(rate)
+    except ValueError as error:
+        raise FunctionDefinitionError(str(error)) from error
+
+
+class _Rule(NamedTuple):
+    """A rule for the options of a function. `message` is a format string, in which `f` is the function."""
+
+    is_broken: Callable[[Function[Any, Any]], bool]
+    message: str
+
+
+_RULES = (
+    _Rule(lambda f: f.concurrency < 1, "concurrency is {f.concurrency}, expected 1 or more"),
+    _Rule(lambda f: f.timeout_s <= 0, "timeout_s is {f.timeout_s:g}, expected more than 0 seconds"),
+    _Rule(lambda f: bool(f.retry.validation_error), "retry: {f.retry.validation_error}"),
+    _Rule(
+        lambda f: f.cpu_bound and (inspect.iscoroutinefunction(f.handler) or bool(f.tables)),
+        "cpu_bound=True needs a sync handler (def, not async def) and no tables, because it runs in another process",
+    ),
+    _Rule(
+        lambda f: f.breaker is not None and not f.breaker.reset_timeout_s >= 0,
+        "breaker: reset_timeout_s is {f.breaker.reset_timeout_s:g}, expected 0 or more seconds",
+    ),
+    _Rule(lambda f: not 0 <= f.delay_s <= 3600, "delay_s is {f.delay_s:g}, expected 0 to 3600 seconds"),
+    _Rule(
+        lambda f: f.delay_s != Function.delay_s and f.ordering != "time",
+        'delay_s needs ordering="time", found {f.ordering!r}; to publish an event later, use ctx.schedule',
+    ),
+    _Rule(
+        lambda f: f.ordering == "time" and f.batch is not None,
+        'ordering="time" cannot take batches, because windows close and timers fire between two events; remove batch=, '
+        'or set ordering="partition"',
+    ),
+    _Rule(
+        lambda f: f.ordering == "time" and f.retry.mode == "topic",
+        'ordering="time" needs Retry(mode="in_place"), because records from a retry topic arrive out of order',
+    ),
+    _Rule(
+        lambda f: bool(f.key_by and f.topic_patterns),
+        "key_by= cannot be combined with topics=; read the matching topics in another function, and emit their events",
+    ),
+    _Rule(lambda f: f.dedupe_s < 1, "dedupe_s is {f.dedupe_s:g}, expected 1 or more seconds"),
+    _Rule(
+        lambda f: f.delivery == "effectively-once" and f.ordering == "none",
+        'delivery="effectively-once" needs ordering "partition" or "key", so that two deliveries of one event do not '
+        "run at once",
+    ),
+    _Rule(
+        lambda f: f.ordering == "key" and f.retry.mode == "topic",
+        'ordering="key" needs Retry(mode="in_place"), because later events of a key do not wait for one that is '
+        'retried through a topic; or set ordering="none"',
+    ),
+    _Rule(
+        lambda f: bool(f.windows) and f.ordering != "time",
+        'windows need ordering="time", found {f.ordering!r}; remove ordering=',
+    ),
+    _Rule(
+        lambda f: any(spec.has_result for spec in f.windows) and not f.emits,
+        "a window has result=, but emits= is empty; add the type of the result to emits=",
+    ),
+    _Rule(
+        lambda f: bool(f.tables) and f.retry.mode == "topic",
+        'tables need Retry(mode="in_place"), because records from a retry topic arrive out of order',
+    ),
+    _Rule(
+        lambda f: bool(f.tables) and f.ordering == "none",
+        'tables need ordering="partition", "key" or "time", found "none"; two handlers would write one row at once',
+    ),
+    _Rule(
+        lambda f: bool(f.shared_tables) and f.ordering == "key",
+        'shared_tables need ordering="partition" or "time", found "key"; the handlers of two keys would write one row '
+        "at once",
+    ),
+    _Rule(
+        lambda f: f.standby and not f.tables and f.delivery != "effectively-once",
+        'standby=True needs tables=[…] or delivery="effectively-once"; without stored rows there is nothing to '
+        "replicate",
+    ),
+    _Rule(
+        lambda f: f.batch is not None and not _is_within_limits(f.batch),
+        "{f.batch}: expected size 1 to 10,000, window_s 0 to 300, and bytes_max 1 or more",
+    ),
+    _Rule(
+        lambda f: f.on_failure is not None and f.on_failure in f.topics,
+        "on_failure={f.on_failure!r} is also consumed by the function, so failed records would loop; name another "
+        "topic",
+    ),
+    _Rule(lambda f: ".shard-" in f.name, "'.shard-' is reserved in the name of a function; set another name="),
+    _Rule(
+        lambda f: not re.fullmatch(r"[A-Za-z0-9._-]{1,180}", f.name),
+        "its topics are named after it, so expected 1 to 180 ASCII letters, digits, dots, underscores and dashes; set name=",
+    ),
+)
+
+
+def check(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError if the declaration contradicts itself."""
+    _check_types(function)
+    _check_key_by(function)
+    _check_resources_and_hooks(function)
+    value_types = {**function.table_types, **{spec.name: spec.aggregate_type for spec in function.windows}}
+    for table in function.tables:
+        if table in INTERNAL_TABLES:
+            raise FunctionDefinitionError(f"{function.name}: the table name {table!r} is reserved; choose another")
+        if function.tables.count(table) > 1:
+            raise FunctionDefinitionError(f"{function.name}: the table {table!r} is declared twice; declare it once")
+        try:
+            row_codec.get_codec(value_types.get(table, Any))
+        except (row_codec.RowTypeError, TypeError) as error:
+            raise FunctionDefinitionError(f"{function.name}: table {table!r}: {error}") from error
+    for rule in _RULES:
+        if rule.is_broken(function):
+            raise FunctionDefinitionError(f"{function.name}: {rule.message.format(f=function)}")
+    check_filter(function.name, function.filter, function.filtered_classes)
+
+
+def check_filter(name: str, patterns: Sequence[filters.Pattern], classes: Sequence[type[Event]]) -> None:
+    """Raises FunctionDefinitionError for an invalid pattern, or one with a field that none of `classes` has."""
+    try:
+        filters.Filter(patterns)
+        filters.check_event_fields(patterns, classes)
+    except filters.PatternError as error:
+        raise FunctionDefinitionError(f"{name}: filter: {error}") from error
+
+
+def _check_types(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError if the handler or an option has the wrong type."""
+    name = function.name
+    if not accepts_arguments(function.handler, 2):
+        signature = handler_types.get_signature(function.handler)
+        raise FunctionDefinitionError(f"{name}: the handler takes {signature}, expected (event, ctx)")
+    if _is_generator_function(function.handler):
+        raise FunctionDefinitionError(f"{name}: the handler has `yield`; return a list of events, or call ctx.emit")
+    for option in ("on", "emits", "replies", "reads", "deletes"):
+        for cls in getattr(function, option):
+            if not is_event_class(cls):
+                raise FunctionDefinitionError(
+                    f"{name}: {option}= contains {cls!r}, expected an event class: {EVENT_CLASS_HINT}"
+                )
+    for option, kind in (("retry", Retry), ("batch", Batch), ("breaker", Breaker)):
+        value = getattr(function, option)
+        if value is not None and not isinstance(value, kind):
+            raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected a {kind.__name__}(…)")
+    for option, literal in (("ordering", Ordering), ("delivery", Delivery), ("on_decrypt_error", DecryptErrorPolicy)):
+        if (value := getattr(function, option)) not in get_args(literal):
+            raise FunctionDefinitionError(f"{name}: {option}={value!r}, expected one of {', '.join(get_args(literal))}")
+
+
+def _is_generator_function(target: object) -> bool:
+    return inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target)
+
+
+def check_resources(name: str, resources: Iterable[Opener]) -> None:
+    """Raises FunctionDefinitionError, whose message starts with `name`, for an opener that cannot be called as such."""
+    for opener in resources:
+        is_opener = callable(opener) and (accepts_arguments(opener, 0) or accepts_arguments(opener, 1))
+        if not is_opener or isinstance(opener, contextlib.ContextDecorator | contextlib.AsyncContextDecorator):
+            raise FunctionDefinitionError(
+                f"{name}: resources= contains {format_callable(opener)}, expected a function without "
+                "parameters that opens the resource; pass the function and not its result"
+            )
+
+
+def _check_resources_and_hooks(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError for an opener or a hook that cannot be called as such."""
+    check_resources(function.name, function.resources)
+    check_hooks(function.name, function.around, is_plain=function.has_plain_code)
+
+
+def check_hooks(name: str, hooks: Sequence[Hook], *, is_plain: bool) -> None:
+    """Raises FunctionDefinitionError unless `hooks` can run around a handler, which with `is_plain` runs in a thread."""
+    for hook in hooks:
+        is_generator = callable(hook) and any(map(_is_generator_function, (hook, inspect.unwrap(hook))))
+        if not is_generator or not accepts_arguments(hook, 2):
+            raise FunctionDefinitionError(
+                f"{name}: around= contains {format_callable(hook)}, expected a function (event, ctx) with a "
+                "`yield`, at which the handler runs"
+            )
+    if is_plain:
+        for outer, inner in itertools.pairwise(hooks):
+            if is_async(inner) and not is_async(outer):
+                raise FunctionDefinitionError(
+                    f"{name}: the plain hook {format_callable(outer)} runs in the handler's thread, so it "
+                    f"cannot be around the async hook {format_callable(inner)}; define both in the same way"
+                )
+
+
+def _check_key_by(function: Function[Any, Any]) -> None:
+    """Raises FunctionDefinitionError unless `key_by` has only consumed types, each with `ALL` or a plaintext field."""
+    consumed = [cls for cls in function.on if cls is not ScheduleFired]
+    for cls, key_field in function.key_by.items():
+        if cls not in consumed:
+            names = ", ".join(other.__name__ for other in consumed) or "none"
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= contains {getattr(cls, '__name__', repr(cls))}, expected a type of on=: {names}"
+            )
+        if key_field is ALL:
+            continue
+        if key_field not in models.list_field_names(cls):
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= has {key_field!r} for {cls.__name__}, expected sixfold.ALL or one of its "
+                f"fields: {', '.join(models.list_field_names(cls)) or 'none'}"
+            )
+        if key_field in get_encrypted_fields(cls):
+            raise FunctionDefinitionError(
+                f"{function.name}: key_by= has the encrypted field {cls.__name__}.{key_field}, but a record's key is "
+                "never encrypted; choose another field"
+            )
+
+
+def _is_within_limits(batch: Batch) -> bool:
+    return 1 <= batch.size <= 10_000 and 0 <= batch.window_s <= 300 and batch.bytes_max >= 1
+
+
+AnyFunction = Function[Any, Any]
+Handler = Callable[..., Awaitable[Any] | Any]

@@ -1,0 +1,133 @@
+"""`Topology`: which functions of an application write the input of which others. It does no I/O.
+
+A function with `ordering="time"` waits for the functions before it, and they pass the origins of their events on. All
+processes of an application must agree on this, so each builds its topology from all functions, also if it runs only one.
+
+An edge leads from a function that emits an event type to each function that consumes it. A function cannot wait for its
+own results, so the edges inside a cycle are ignored. An event on such an edge counts as published from outside, and gets
+a new origin. Edges into and out of a cycle remain. In `a -> b <-> c -> d`, the function `d` awaits `c`, but neither `b`
+nor `a`: what `b` sends to `c` is new input. The edge from `NAME.key-by` to NAME always remains: a cycle through both is
+broken at the edges that enter `NAME.key-by`.
+"""
+
+from __future__ import annotations
+
+import graphlib
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction, FunctionDefinitionError
+from sixfold_events.types.system import ScheduleFired
+
+_Writers = dict[str, frozenset[str]]
+"""Names of the functions that write one function's input, by topic."""
+
+
+class Topology:
+    """The graph of an application's functions. Its methods take a function's name; an unknown name has no edges."""
+
+    def __init__(self, functions: Iterable[AnyFunction] = ()) -> None:
+        self.functions: Mapping[str, AnyFunction] = {function.name: function for function in key_by.expand(functions)}
+        """All functions of the application, by name."""
+        writers = {name: _find_writers(reader, self.functions.values()) for name, reader in self.functions.items()}
+        self._writers = _remove_cycles(writers)
+        for function in self.functions.values():
+            if isinstance(function, key_by.KeyByFunction) and function.target.name in self.functions:
+                target = function.target
+                self._writers[target.name][target.by_key_topic] = frozenset([function.name])
+        predecessors = _list_predecessors(self._writers)
+        order = tuple(graphlib.TopologicalSorter(predecessors).static_order())
+        self._upstream: dict[str, tuple[AnyFunction, ...]] = {}
+        for name in filter(self._is_time_ordered, self.functions):
+            awaited = _find_ancestors(name, predecessors, is_last=self._is_time_ordered)
+            self._upstream[name] = tuple(self.functions[other] for other in order if other in awaited)
+        self._awaited = {function.name for upstream in self._upstream.values() for function in upstream}
+        for name, upstream in self._upstream.items():
+            _check_upstream(name, upstream)
+
+    def get_upstream(self, name: str) -> tuple[AnyFunction, ...]:
+        """Returns the functions that a time-ordered function must await, each after those that write its input.
+
+        The walk includes other time-ordered functions, but ends at them. An ordinary function awaits nothing.
+        """
+        return self._upstream.get(name, ())
+
+    def get_writers(self, name: str, topic: str) -> frozenset[str]:
+        """Returns the names of the functions whose origins the function `name` accepts on `topic`.
+
+        The result is empty for a topic that only outsiders write, and for the retry and schedule topics.
+        """
+        return self._writers.get(name, {}).get(topic, frozenset())
+
+    def list_consumers(self, topic: str) -> list[str]:
+        """Returns the names of the functions that name `topic` as an input."""
+        return [name for name, function in self.functions.items() if topic in function.topics]
+
+    def forwards_origin(self, name: str) -> bool:
+        """Whether a time-ordered function awaits the function `name`, directly or through ordinary functions."""
+        return name in self._awaited
+
+    def _is_time_ordered(self, name: str) -> bool:
+        return self.functions[name].ordering == "time"
+
+
+def _check_upstream(name: str, upstream: Iterable[AnyFunction]) -> None:
+    """Raises FunctionDefinitionError for a function whose origins a crash would change; see `SerialOrigins`."""
+    for function in upstream:
+        if function.tables and function.ordering == "key":
+            raise FunctionDefinitionError(
+                f'{function.name} has tables and ordering="key", so a crash would change the order of its events for '
+                f'{name}, which has ordering="time"; give {function.name} ordering="partition" or "time"'
+            )
+
+
+def _find_writers(reader: AnyFunction, functions: Iterable[AnyFunction]) -> _Writers:
+    writers: dict[str, set[str]] = defaultdict(set)
+    for writer in functions:
+        for topic in _list_shared_topics(writer, reader):
+            writers[topic].add(writer.name)
+    return {topic: frozenset(names) for topic, names in writers.items()}
+
+
+def _list_shared_topics(writer: AnyFunction, reader: AnyFunction) -> Iterator[str]:
+    """Yields the topics on which `reader` takes events of `writer`."""
+    consumed_types = {cls.__event__.type for cls in reader.on if cls not in reader.key_by}
+    if isinstance(writer, key_by.KeyByFunction) and writer.target.name == reader.name:
+        yield reader.by_key_topic
+    for cls in writer.emits:
+        topic = cls.__event__.topic
+        if topic in (reader.retry_topic, ScheduleFired.__event__.topic):
+            continue
+        is_consumed = cls.__event__.type in consumed_types and topic in reader.resolve_sources([topic])
+        if is_consumed or topic in reader.raw_topics:
+            yield topic
+
+
+def _remove_cycles(writers: Mapping[str, _Writers]) -> dict[str, _Writers]:
+    """Returns `writers` without each writer that also depends on its reader."""
+    predecessors = _list_predecessors(writers)
+    ancestors = {name: _find_ancestors(name, predecessors, is_last=lambda _: False) for name in writers}
+    acyclic = {}
+    for reader, by_topic in writers.items():
+        descendants = {name for name in writers if reader in ancestors[name]}
+        acyclic[reader] = {topic: names - descendants for topic, names in by_topic.items()}
+    return acyclic
+
+
+def _list_predecessors(writers: Mapping[str, _Writers]) -> dict[str, list[str]]:
+    """Returns the writers of each function. They are sorted, so that all processes compute the same order."""
+    return {reader: sorted(set().union(*writers[reader].values())) for reader in sorted(writers)}
+
+
+def _find_ancestors(name: str, predecessors: Mapping[str, list[str]], *, is_last: Callable[[str], bool]) -> set[str]:
+    """Returns the functions from which a path leads to `name`. The walk goes no further where `is_last` is true."""
+    ancestors: set[str] = set()
+    pending = list(predecessors[name])
+    while pending:
+        ancestor = pending.pop()
+        if ancestor not in ancestors:
+            ancestors.add(ancestor)
+            if not is_last(ancestor):
+                pending += predecessors[ancestor]
+    return ancestors

@@ -1,0 +1,1 @@
+"""What a handler gets and what it does: its context, its resources, its effects and its reply."""

@@ -1,0 +1,359 @@
+"""`Context` and `BatchContext`: the second argument of a handler.
+
+A context describes the record, and lets the handler emit events, write tables, set timers and reply. It adds all of
+these to an `Effects` object (`effects.py`), which the worker commits only if the handler returns.
+"""
+
+from __future__ import annotations
+
+import abc
+import datetime
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from pathlib import Path
+from typing import Any, TypeVar, overload
+
+import msgspec
+import structlog
+
+from sixfold import clock as clocks
+from sixfold import errors, publisher, row_codec
+from sixfold.bus.base import Record
+from sixfold.declaration.functions import AnyFunction, Opener
+from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
+from sixfold.invocation.resources import FunctionResources
+from sixfold.process import Process
+from sixfold.state import windows
+from sixfold.state.table import Table, check_timer_name
+from sixfold_events import AnyEvent, Tombstone, cloudevents, models
+
+T = TypeVar("T")
+
+
+class UndeclaredEmitError(errors.DeclarationError):
+    """A handler emitted an event type that its function does not list in `emits=`."""
+
+
+class UndeclaredTableError(errors.DeclarationError):
+    """A handler opened a table that its function does not list in `tables=`, or lists with another type."""
+
+
+class BaseContext(msgspec.Struct, eq=False):
+    """What `Context` and `SyncContext` have in common. Use it to annotate code that both kinds of handlers call."""
+
+    _effects: Effects
+
+    def __repr__(self) -> str:
+        record = self.record
+        return f"<Context of {record.topic}:{record.partition}:{record.offset}, attempt {self.attempt}>"
+
+    @property
+    def record(self) -> Record:
+        """The record as read: topic, partition, offset, key, headers, original bytes."""
+        return self._effects.record
+
+    @property
+    def attributes(self) -> cloudevents.Attributes:
+        """The event's CloudEvents attributes."""
+        return self._effects.attributes
+
+    @property
+    def event_id(self) -> str:
+        """Id of the event. It is the same for every delivery, so it can serve as an idempotency key."""
+        return self._effects.event_id
+
+    @property
+    def attempt(self) -> int:
+        """Number of this attempt, from 1. Failed attempts before a restart or a rebalance count, too."""
+        return self._effects.attempt
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether this is the last attempt that `Retry.attempts_max` allows.
+
+        It can be false although the event becomes a dead letter after this attempt: if the handler raises
+        PermanentError, or if the event reaches `Retry.age_max_s`. In a batch, use `ctx[index].is_last_attempt`.
+        """
+        return self.attempt >= self.function.retry.attempts_max
+
+    @property
+    def function(self) -> AnyFunction:
+        return self._effects.function
+
+    @property
+    def process(self) -> Process:
+        return self._effects.process
+
+    @property
+    def clock(self) -> clocks.Clock:
+        return self.process.clock
+
+    @property
+    def data_dir(self) -> Path:
+        return self.process.data_dir
+
+    @property
+    def log(self) -> structlog.stdlib.BoundLogger:
+        """A logger that adds the function's name, the record's position and the correlation id to each line."""
+        record = self.record
+        logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(
+            function=self.function.name,
+            topic=record.topic,
+            partition=record.partition,
+            offset=record.offset,
+            correlation=self.attributes.correlation_id,
+        )
+        return logger
+
+    def emit(self, *events: AnyEvent | Tombstone, headers: publisher.Headers | None = None) -> None:
+        """Publishes `events` when the handler returns, each with `headers`.
+
+        Raises UndeclaredEmitError for an event type that is not listed in `@function(emits=...)`.
+        """
+        for event in events:
+            self._check_declared(event)
+        if headers:
+            publisher.encode_headers(headers)  # raises here for a reserved name
+        for event in events:
+            snapshot = event if isinstance(event, Tombstone) else models.snapshot(event)
+            self._effects.emitted.append(EmittedEvent(snapshot, dict(headers) if headers else None))
+
+    def schedule(self, at: datetime.datetime | datetime.timedelta, event: AnyEvent, *, name: str | None = None) -> None:
+        """Publishes `event` at a time (with a time zone) or after a delay.
+
+        With `ordering="time"`, the delay counts from the origin of the handled event, also in a replay.
+        The timer is durable once the handler returned. `name` identifies it: setting a timer with the same name again
+        replaces it, and `unschedule` cancels it. As with a row's key, it must be the event's key, or begin with it and
+        `/`. Raises UndeclaredEmitError, as `emit` does.
+        """
+        self._check_declared(event)
+        if name:
+            check_timer_name(name, self.record.key)
+        if self.function.ordering == "time" and type(event) in self.function.key_by:
+            raise errors.DeclarationError(
+                f"{self.function.name} scheduled {type(event).__name__}, which is in its own key_by=, so it would "
+                "return out of order; give the event's class that field as its key=, and remove it from key_by="
+            )
+        set_ms = 0
+        if isinstance(at, datetime.timedelta):
+            set_ms = self._effects.time_ms
+            due_ms = set_ms + round(at.total_seconds() * 1000)
+        elif at.tzinfo is None:
+            raise errors.DeclarationError(f"{self.function.name}: {at.isoformat()} has no time zone; add one")
+        else:
+            due_ms = round(at.timestamp() * 1000)
+        if self.function.ordering == "time":
+            due_ms = max(due_ms, self._effects.time_ms + 1)  # an event cannot come before its cause
+        self._effects.set_timer(name or None, ScheduledEvent(due_ms, models.snapshot(event), set_ms))
+
+    def unschedule(self, name: str) -> None:
+        """Cancels the timer `name`. Without effect if it does not exist or has fired."""
+        check_timer_name(name, self.record.key)
+        self._effects.set_timer(name, None)
+
+    def _open_table(self, name: str, value_type: object) -> Table[Any]:
+        function = self._effects.function
+        if name not in function.tables:
+            declared = ", ".join(function.tables) or "none"
+            raise UndeclaredTableError(
+                f"{function.name} opened table {name!r}, but declares {declared}; add it to tables="
+            )
+        if function.windows and any(spec.name == name for spec in function.windows):
+            raise UndeclaredTableError(f"{function.name} opened table {name!r}, which stores windows; use ctx.window")
+        declared_type = function.table_types.get(name, value_type)
+        if value_type is not Any and value_type != declared_type:
+            raise UndeclaredTableError(
+                f"{function.name} opened table {name!r} with the type {row_codec.format_type(value_type)}, but declares "
+                f"{row_codec.format_type(declared_type)}; use the same type in both places"
+            )
+        event_key = None if name in function.shared_tables else self._effects.record.key
+        table = self._effects.open_table(name, declared_type, event_key)
+        table.checks_fields = value_type is not Any and name not in function.table_types
+        return table
+
+    def _open_window(self, spec: windows.Spec) -> windows.Window:
+        if spec not in self.function.windows:
+            declared = ", ".join(other.name for other in self.function.windows) or "none"
+            raise UndeclaredTableError(
+                f"{self.function.name} opened window {spec.name!r}, but declares {declared}; add the same object to "
+                "windows="
+            )
+        table = self._effects.open_table(spec.name, event_key=self.record.key)
+        return windows.Window(spec, table, self._effects.time_ms)
+
+    def reply(self, event: AnyEvent) -> None:
+        """Sends `event` as the reply to a request (see `Client.request`). It is sent when the handler returns.
+
+        Returning the event from the handler does the same. Nothing is sent if the handled record is not a request.
+        Raises UndeclaredEmitError if the function does not list the event's type in `replies=`.
+        """
+        if type(event) not in self.function.replies:
+            declared = ", ".join(cls.__name__ for cls in self.function.replies) or "nothing"
+            raise UndeclaredEmitError(
+                f"{self.function.name} replied with {type(event).__name__}, but declares {declared}; add it to replies="
+            )
+        self._effects.reply = models.snapshot(event)
+
+    def _check_declared(self, event: AnyEvent | Tombstone) -> None:
+        cls = event.type if isinstance(event, Tombstone) else type(event)
+        if cls not in self._effects.function.emits:
+            declared = ", ".join(cls.__name__ for cls in self.function.emits) or "nothing"
+            raise UndeclaredEmitError(
+                f"{self.function.name} emitted {cls.__name__}, but declares {declared}; add it to emits="
+            )
+
+
+class AsyncResources:
+    """The method `resource` of the contexts."""
+
+    __slots__ = ()
+
+    @overload
+    async def resource(self, opener: Callable[..., AbstractAsyncContextManager[T]]) -> T: ...
+
+    @overload
+    async def resource(self, opener: Callable[..., AbstractContextManager[T]]) -> T: ...
+
+    @overload
+    async def resource(self, opener: Callable[..., AsyncIterator[T] | Iterator[T] | Coroutine[Any, Any, T]]) -> T: ...
+
+    @overload
+    async def resource(self, opener: Callable[..., T]) -> T: ...
+
+    async def resource(self: Any, opener: Opener) -> Any:
+        """Returns the resource of `opener`. Raises UndeclaredResourceError unless `resources=` lists it."""
+        resources = await self.process.resources.get(FunctionResources)
+        return resources.get(self.function, opener)
+
+
+class Context(BaseContext, AsyncResources):
+    """The second argument of an async handler. It describes the record, and lets the handler emit events and use state."""
+
+    @overload
+    def table(self, name: str, value_type: type[T]) -> Table[T]: ...
+
+    @overload
+    def table(self, name: str, value_type: object = ...) -> Table[Any]: ...
+
+    def table(self, name: str, value_type: object = Any) -> Table[Any]:
+        """Opens the function's table `name`, limited to this record's partition.
+
+        Its values have the type that `tables={name: TYPE}` declares, or else `value_type`. Raises UndeclaredTableError
+        if the function does not declare the table, or declares another type.
+
+        A row's key must be the event's key, or begin with it and `/`, unless the table is in `shared_tables=`.
+        """
+        return self._open_table(name, value_type)
+
+    def window(self, spec: windows.Spec) -> windows.Window:
+        """Opens the time windows that `spec` describes, for the partition of this record.
+
+        Raises UndeclaredTableError if the function does not list `spec` in `windows=`.
+        """
+        return self._open_window(spec)
+
+
+C = TypeVar("C", bound=BaseContext)
+
+
+class BaseBatchContext(Sequence[C]):
+    """What `BatchContext` and `SyncBatchContext` have in common."""
+
+    def __init__(self, effects: BatchEffects) -> None:
+        self._effects = effects
+        self._contexts: dict[int, C] = {}
+
+    @abc.abstractmethod
+    def _create_context(self, effects: Effects) -> C: ...
+
+    def __len__(self) -> int:
+        return len(self._effects)
+
+    @overload
+    def __getitem__(self, index: int) -> C: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[C]: ...
+
+    def __getitem__(self, index: int | slice) -> C | list[C]:
+        if isinstance(index, slice):
+            return [self[position] for position in range(*index.indices(len(self)))]
+        if not -len(self) <= index < len(self):
+            raise IndexError(f"the batch has records 0 to {len(self) - 1}, found {index}")
+        position = index % len(self)
+        if position not in self._contexts:
+            self._contexts[position] = self._create_context(self._effects[position])
+        return self._contexts[position]
+
+    def __iter__(self) -> Iterator[C]:
+        return (self[index] for index in range(len(self)))
+
+    def fail(self, index: int, error: BaseException) -> None:
+        """Marks the record at `index` of the batch as failed.
+
+        If it is retried in place, later records that must stay in order behind it are retried with it. With ordering
+        "partition", these are the later records of its partition. With ordering "key", they are the later records with
+        its key.
+        """
+        if not -len(self) <= index < len(self):
+            raise errors.UsageError(f"the batch has records 0 to {len(self) - 1}, found {index}")
+        if not isinstance(error, BaseException):
+            raise errors.UsageError(
+                f'expected an exception, found {error!r}; pass for example PermanentError("reason")'
+            )
+        self._effects.failures.setdefault(index % len(self), error)
+
+    @property
+    def records(self) -> list[Record]:
+        """The records of the batch as they were read from the bus, not decoded."""
+        return self._effects.records
+
+    @property
+    def attempt(self) -> int:
+        """The highest attempt number of the batch's records, from 1. Each has its own: `ctx[index].attempt`."""
+        return self._effects.attempt
+
+    @property
+    def function(self) -> AnyFunction:
+        return self._effects.function
+
+    @property
+    def process(self) -> Process:
+        return self._effects.process
+
+    @property
+    def clock(self) -> clocks.Clock:
+        return self.process.clock
+
+    @property
+    def log(self) -> structlog.stdlib.BoundLogger:
+        """A logger that adds the function's name and the size of the batch to each line."""
+        logger: structlog.stdlib.BoundLogger = structlog.get_logger().bind(
+            function=self.function.name, records=len(self)
+        )
+        return logger
+
+
+class BatchContext(BaseBatchContext[Context], AsyncResources):
+    """The contexts of a batch's records, in the order of its events::
+
+        @function(on=OrderPlaced, emits=[OrderAccepted], batch=Batch(size=100))
+        async def accept(orders: list[OrderPlaced], ctx: BatchContext) -> None:
+            for index, order in enumerate(orders):
+                if order.amount_cents < 0:
+                    ctx.fail(index, PermanentError("a negative amount"))
+                else:
+                    ctx[index].emit(OrderAccepted(order_id=order.order_id))
+
+    Events emitted through `ctx[index]` get ids derived from that record, because a redelivered batch may contain other
+    records. Rows written through one record's context are visible to later records of the same partition number. Writes
+    of a failed record are dropped, and the later records that could see them are passed to the handler again.
+    """
+
+    def _create_context(self, effects: Effects) -> Context:
+        return Context(effects)
+
+
+def list_failed_indexes(ctx: BatchContext) -> list[int]:
+    """Returns the indexes of the records that were marked with `ctx.fail`. For code that wraps a handler."""
+    return sorted(ctx._effects.failures)  # noqa: SLF001 (this module's own class; handlers must not see it)

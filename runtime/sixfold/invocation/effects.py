@@ -1,0 +1,292 @@
+"""What a handler call did: its emitted events, table writes, timers and reply.
+
+A handler adds effects through its `Context` (`context.py`) and never sees these classes. If the handler returns, the
+worker encodes the effects and commits them together with the record's offset (`worker/committer.py`). If the handler
+raises an exception, the worker drops them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import encryption, origin, publisher, topics
+from sixfold.bus import binding
+from sixfold.bus.base import NewRecord, Record, Rows, State, TopicPartition
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import AnyFunction
+from sixfold.invocation import request_reply
+from sixfold.process import Process
+from sixfold.state import timers as state_timers
+from sixfold.state.overlay import Overlay
+from sixfold.state.table import Table, TableReader
+from sixfold.telemetry import tracing
+from sixfold_events import Event, Tombstone, cloudevents, is_event
+
+_REPLY_INDEX = -1_000_000
+"""Index for the event id of a reply. It is far from the indexes of emitted and scheduled events, so that ids stay
+unique."""
+
+
+class EmittedEvent(NamedTuple):
+    """An event that a handler emitted, with the headers for its record."""
+
+    event: Event | Tombstone
+    headers: publisher.Headers | None
+
+
+class ScheduledEvent(NamedTuple):
+    """An event that a timer publishes at `due_ms`, in Unix milliseconds."""
+
+    due_ms: int
+    event: Event
+    set_ms: int = 0
+    """See `Timer.set_ms`."""
+
+
+class Effects(msgspec.Struct, eq=False):
+    """The effects of one attempt to handle one record."""
+
+    function: AnyFunction
+    record: Record
+    process: Process
+    table_reader: TableReader
+    attempt: int = 1
+    timer_partition: int | None = None
+    """The partition that stores the timers, if it is not that of `record`, which came back through the retry topic."""
+    emitted: list[EmittedEvent] = []
+    timers: dict[str, ScheduledEvent | None] = {}
+    """Timers by name. None cancels a timer."""
+    reply: Event | None = None
+    copies: Sequence[NewRecord] = ()
+    """The copies of `record` that a function `NAME.key-by` writes."""
+    _tables: dict[str, Table[Any]] = {}
+    _attributes: cloudevents.Attributes | None = None
+
+    @property
+    def attributes(self) -> cloudevents.Attributes:
+        """The record's CloudEvents attributes, parsed at first use."""
+        if self._attributes is None:
+            record = binding.verify(self.record) if self.function.raw_topics else self.record
+            self._attributes = cloudevents.parse_attributes(record.headers, record.timestamp_ms, record.value)
+        return self._attributes
+
+    @property
+    def event_id(self) -> str:
+        """The id of the handled event, or the record's position if the event has no id."""
+        return self.attributes.id or f"{self.record.topic}-{self.record.partition}-{self.record.offset}"
+
+    @property
+    def time_ms(self) -> int:
+        """The time by which rows expire and windows close, in Unix milliseconds: with time order, that of the origin."""
+        if self.record.origin and self.function.ordering == "time":
+            return origin.get_time_us(self.record.origin) // 1000
+        return clocks.now_ms(self.process.clock)
+
+    def is_empty(self) -> bool:
+        """Whether the handler has not emitted an event, opened a table, set a timer or replied."""
+        return not (self.emitted or self._tables or self.timers) and self.reply is None
+
+    @property
+    def has_written_rows(self) -> bool:
+        """Whether the handler changed a row of a table."""
+        return any(table.writes() for table in self._tables.values())
+
+    def open_table(self, name: str, value_type: Any = Any, event_key: bytes | None = None) -> Table[Any]:
+        """Returns the table `name` of the record's partition. Its writes become part of these effects.
+
+        If `event_key` is given, the table accepts only the rows of this key (`check_row_key`).
+        """
+        if name in self._tables:
+            return self._tables[name].reopen(value_type, event_key)
+        table = self._tables[name] = Table(
+            name,
+            self.record.partition,
+            self.table_reader,
+            value_type,
+            time_ms=self.time_ms,
+            event_key=event_key,
+            batch_writes=self._get_batch_writes(name),
+        )
+        return table
+
+    def set_timer(self, name: str | None, scheduled: ScheduledEvent | None) -> None:
+        """Sets a timer, or cancels it if `scheduled` is None. A timer without a name is stored under its event's id."""
+        key = self._derive_id(-1 - len(self.timers)) if name is None else f"{state_timers.NAMED_PREFIX}{name}"
+        self.timers[key] = scheduled
+
+    def continue_trace(self, traceparent: str) -> None:
+        """Adds all emitted events to the trace that `traceparent` names, not to the handled record's trace."""
+        self._attributes = msgspec.structs.replace(self.attributes, traceparent=traceparent)
+
+    def set_correlation_id(self, correlation_id: str) -> None:
+        """Gives all emitted events this correlation id, not that of the handled record."""
+        if self.attributes.correlation_id != correlation_id:
+            self._attributes = msgspec.structs.replace(self.attributes, correlation_id=correlation_id)
+
+    async def encrypt(self) -> None:
+        """Encrypts the encrypted fields of the emitted events, the reply and the scheduled events."""
+        encryptor = await self.process.resources.get(encryption.open_encryptor)
+        for index, (event, headers) in enumerate(self.emitted):
+            if isinstance(event, Event):
+                self.emitted[index] = EmittedEvent(await encryptor.encrypt(event), headers)
+        if self.reply is not None:
+            self.reply = await encryptor.encrypt(self.reply)
+        for name, scheduled in self.timers.items():
+            if scheduled is not None:
+                self.timers[name] = scheduled._replace(event=await encryptor.encrypt(scheduled.event))
+
+    def encode_outputs(self) -> list[NewRecord]:
+        """Returns the emitted events and then the reply, as records.
+
+        Their ids are derived from the handled event, so a retry gives the same ids.
+        """
+        if not self.emitted and self.reply is None and not self.copies:
+            return []
+        clock = self.process.clock
+        records = [
+            self._encode(event, index, clocks.next_time_us(clock), headers)
+            for index, (event, headers) in enumerate(self.emitted)
+        ]
+        records += self.copies
+        if self.record.origin and self.process.topology.forwards_origin(self.function.name):
+            records = [self._add_origin(record, index) for index, record in enumerate(records)]
+        if self.reply is not None and (partition := request_reply.get_reply_partition(self.record)) is not None:
+            reply = self._encode(self.reply, _REPLY_INDEX, clocks.next_time_us(clock))
+            key = self.event_id.encode()
+            reply = msgspec.structs.replace(reply, topic=topics.REPLIES.name, key=key, partition=partition)
+            records.append(binding.rebind(reply))
+        return records
+
+    def encode_writes(self) -> State:
+        """Returns the changes to tables and timers, as rows."""
+        state: dict[tuple[str, int], Rows] = {}
+        for name, table in self._tables.items():
+            if rows := table.writes():
+                state[name, self.record.partition] = rows
+        if self.timers:
+            state.update(self._encode_timers())
+        return state
+
+    def _add_origin(self, record: NewRecord, index: int) -> NewRecord:
+        header = origin.HEADER, origin.add_hop(self.record.origin, self.function.name, index)
+        return msgspec.structs.replace(record, headers=[*record.headers, header])
+
+    def _get_batch_writes(self, table: str) -> Overlay | None:
+        return None
+
+    def _encode_timers(self) -> State:
+        timers: dict[str, state_timers.Timer | None] = dict.fromkeys(self.timers)
+        for index, (name, scheduled) in enumerate(self.timers.items()):
+            if scheduled is not None:
+                record = self._encode(scheduled.event, -1 - index, scheduled.due_ms * 1000)
+                timers[name] = state_timers.create_timer(record, due_ms=scheduled.due_ms, set_ms=scheduled.set_ms)
+        partition = self.record.partition if self.timer_partition is None else self.timer_partition
+        return state_timers.to_writes(partition, timers)
+
+    def _encode(
+        self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
+    ) -> NewRecord:
+        attributes, process, event_id = self.attributes, self.process, self.event_id
+        output_attributes = cloudevents.Attributes(
+            id=self._derive_id(index),
+            type=event.__event__.type,
+            source=f"/functions/{self.function.name}",
+            time_ms=time_us // 1000,
+            microsecond=time_us % 1000,
+            correlation_id=attributes.correlation_id or event_id,
+            causation_id=event_id,
+            traceparent=attributes.traceparent,
+        )
+        if process.tracing is not None:
+            system = tracing.get_messaging_system(process.bus_url)
+            traceparent = process.tracing.record_create_span(event.__event__.topic, system, output_attributes)
+            output_attributes = msgspec.structs.replace(output_attributes, traceparent=traceparent)
+        schema_prefix = process.registry.get_schema_prefix(type(event)) if is_event(event) else None
+        return publisher.to_record(event, output_attributes, schema_prefix=schema_prefix, headers=headers)
+
+    def _derive_id(self, index: int) -> str:
+        record = self.record
+        cause = cloudevents.build_source_key(
+            record.topic, record.partition, record.offset, self.attributes, timestamp_ms=record.timestamp_ms
+        )
+        if self.function.key_by and key_by.is_broadcast(self.function, record):
+            cause += f"\0{record.partition}"  # each partition handles this event, and emits events of its own
+        return cloudevents.derive_event_id(self.function.name, cause, index)
+
+
+class AssignedPartition(Protocol):
+    """A partition that a worker consumes, as `BatchEffects` needs it: topic, number, and a reader for its tables."""
+
+    @property
+    def tp(self) -> TopicPartition: ...
+
+    @property
+    def tables(self) -> TableReader: ...
+
+
+class BatchEffects:
+    """The effects of one attempt to handle a batch: the `Effects` of each record, and the records that failed."""
+
+    def __init__(
+        self,
+        function: AnyFunction,
+        records: list[Record],
+        partitions: Sequence[AssignedPartition],
+        process: Process,
+        attempts: Sequence[int],
+    ) -> None:
+        self.function = function
+        self.records = records
+        self.process = process
+        self.attempts = attempts
+        """The attempt number of each record."""
+        self.failures: dict[int, BaseException] = {}
+        """The errors that the handler passed to `ctx.fail`, by the record's index."""
+        self.by_index: dict[int, Effects] = {}
+        """The effects of the records whose context the handler has used."""
+        self._partitions = partitions
+        """The partition of each record."""
+        self._pending_rows: dict[int, dict[str, Overlay]] = {}
+        """The uncommitted rows of all records, by partition number and table."""
+
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def __getitem__(self, index: int) -> Effects:
+        """Returns the effects of the record at `index`. They are created at first use."""
+        if index not in self.by_index:
+            record, partition = self.records[index], self._partitions[index]
+            pending_rows = self._pending_rows.setdefault(partition.tp.partition, {})
+            self.by_index[index] = _BatchRecordEffects(
+                self.function,
+                record,
+                self.process,
+                partition.tables,
+                self.attempts[index],
+                partition.tp.partition,
+                pending_rows=pending_rows,
+            )
+        return self.by_index[index]
+
+    @property
+    def attempt(self) -> int:
+        """The highest attempt number of the records."""
+        return max(self.attempts, default=1)
+
+    def is_empty(self) -> bool:
+        """Whether the handler has not used the context of a single record or marked a record as failed."""
+        return not (self.by_index or self.failures)
+
+
+class _BatchRecordEffects(Effects):
+    """The effects of one record in a batch. The batch's records with the same partition number share their tables."""
+
+    pending_rows: dict[str, Overlay] = {}
+    """The uncommitted rows of the batch in this record's partition, by table."""
+
+    def _get_batch_writes(self, table: str) -> Overlay:
+        return self.pending_rows.setdefault(table, Overlay())

@@ -1,0 +1,197 @@
+"""`SyncContext` and `SyncBatchContext`: the second argument of a plain `def` handler.
+
+Such a handler runs in a thread. Rows are read in the event loop, and the thread waits for them. A thread cannot be
+cancelled, so it may outlive its attempt. Its `Portal` is closed then, and its `Effects` are never committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from concurrent import futures
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Generic, TypeVar, overload
+
+from sixfold import errors
+from sixfold.declaration.functions import AnyFunction, Opener
+from sixfold.invocation.context import BaseBatchContext, BaseContext
+from sixfold.invocation.effects import BatchEffects, Effects
+from sixfold.invocation.resources import FunctionResources
+from sixfold.state import windows
+from sixfold.state.table import Table
+
+T = TypeVar("T")
+D = TypeVar("D")
+
+
+class AttemptEndedError(errors.SixfoldError):
+    """A thread used its context after its attempt had ended, for example by a timeout. Nothing was changed."""
+
+    def __init__(self) -> None:
+        super().__init__("this attempt has ended, so its context cannot be used; its results are dropped")
+
+
+class Portal:
+    """Gives the thread of one attempt access to the event loop and to resources. Create and close it in the loop."""
+
+    def __init__(self, resources: FunctionResources) -> None:
+        self._resources = resources
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._lock = threading.Lock()
+        self._pending: set[futures.Future[Any]] = set()
+        self._is_closed = False
+
+    def call(self, target: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+        """Runs `target` in the event loop, and waits for its result. Raises AttemptEndedError."""
+        if threading.get_ident() == self._loop_thread:
+            raise errors.DeclarationError(
+                "the context of a plain handler was used in the event loop; define the handler with `async def`"
+            )
+        with self._lock:
+            self.check_open()
+            future = asyncio.run_coroutine_threadsafe(target(*arguments, **options), self._loop)
+            self._pending.add(future)
+        try:
+            return future.result()
+        except futures.CancelledError:
+            raise AttemptEndedError from None
+        finally:
+            with self._lock:
+                self._pending.discard(future)
+
+    def get_resource(self, function: AnyFunction, opener: Opener) -> Any:
+        """Returns a resource of `function`. Raises AttemptEndedError, and the errors of `FunctionResources.get`."""
+        self.check_open()
+        return self._resources.get(function, opener)
+
+    def check_open(self) -> None:
+        """Raises AttemptEndedError if the attempt has ended."""
+        if self._is_closed:
+            raise AttemptEndedError
+
+    def close(self) -> None:
+        """Ends the attempt: cancels the calls for which the thread waits, and rejects later ones."""
+        with self._lock:
+            self._is_closed = True
+            for future in self._pending:
+                future.cancel()
+
+
+class SyncTable(Generic[T]):
+    """A `Table` for plain handlers. It has the same methods, without `await`."""
+
+    def __init__(self, table: Table[T], portal: Portal) -> None:
+        self.name = table.name
+        self._table = table
+        self._portal = portal
+
+    @overload
+    def get(self, key: str) -> T | None: ...
+
+    @overload
+    def get(self, key: str, default: T) -> T: ...
+
+    @overload
+    def get(self, key: str, default: D) -> T | D: ...
+
+    def get(self, key: str, default: Any = None) -> Any:
+        """See `Table.get`."""
+        return self._portal.call(self._table.get, key, default)
+
+    def scan(self, prefix: str = "", *, after: str | None = None, limit: int | None = None) -> list[tuple[str, T]]:
+        """See `Table.scan`."""
+        return self._portal.call(self._table.scan, prefix, after=after, limit=limit)
+
+    def put(self, key: str, value: T, *, ttl_s: float | None = None) -> None:
+        """See `Table.put`."""
+        self._portal.check_open()
+        self._table.put(key, value, ttl_s=ttl_s)
+
+    def delete(self, key: str) -> None:
+        """See `Table.delete`."""
+        self._portal.check_open()
+        self._table.delete(key)
+
+
+class SyncWindow:
+    """A `Window` for plain handlers. It has the same methods, without `await`."""
+
+    def __init__(self, window: windows.Window, portal: Portal) -> None:
+        self._window = window
+        self._portal = portal
+
+    def add(self, key: str, at_ms: int, value: Any) -> Any:
+        """See `Window.add`."""
+        return self._portal.call(self._window.add, key, at_ms, value)
+
+    def get(self, key: str) -> list[windows.OpenWindow]:
+        """See `Window.get`."""
+        return self._portal.call(self._window.get, key)
+
+
+class SyncResources:
+    """The method `resource` of the contexts."""
+
+    __slots__ = ()
+
+    @overload
+    def resource(self, opener: Callable[..., AbstractAsyncContextManager[T]]) -> T: ...
+
+    @overload
+    def resource(self, opener: Callable[..., AbstractContextManager[T]]) -> T: ...
+
+    @overload
+    def resource(self, opener: Callable[..., AsyncIterator[T] | Iterator[T] | Coroutine[Any, Any, T]]) -> T: ...
+
+    @overload
+    def resource(self, opener: Callable[..., T]) -> T: ...
+
+    def resource(self: Any, opener: Opener) -> Any:
+        """Returns the resource of `opener`. Raises UndeclaredResourceError unless `resources=` lists it."""
+        return _require_portal(self._portal, self.function).get_resource(self.function, opener)
+
+
+class SyncContext(BaseContext, SyncResources):
+    """The second argument of a plain `def` handler. It is like `Context`, without `await`.
+
+    After a timeout, its tables, windows and `resource` raise AttemptEndedError.
+    """
+
+    _portal: Portal | None = None
+    """None in the child process of a CPU-bound handler."""
+
+    @overload
+    def table(self, name: str, value_type: type[T]) -> SyncTable[T]: ...
+
+    @overload
+    def table(self, name: str, value_type: object = ...) -> SyncTable[Any]: ...
+
+    def table(self, name: str, value_type: object = Any) -> SyncTable[Any]:
+        """See `Context.table`."""
+        return SyncTable(self._open_table(name, value_type), _require_portal(self._portal, self.function))
+
+    def window(self, spec: windows.Spec) -> SyncWindow:
+        """See `Context.window`."""
+        return SyncWindow(self._open_window(spec), _require_portal(self._portal, self.function))
+
+
+class SyncBatchContext(BaseBatchContext[SyncContext], SyncResources):
+    """The second argument of a plain `def` handler with `batch=`. It is like `BatchContext`, without `await`."""
+
+    def __init__(self, effects: BatchEffects, portal: Portal | None = None) -> None:
+        super().__init__(effects)
+        self._portal = portal
+
+    def _create_context(self, effects: Effects) -> SyncContext:
+        return SyncContext(effects, self._portal)
+
+
+def _require_portal(portal: Portal | None, function: AnyFunction) -> Portal:
+    if portal is None:
+        raise errors.DeclarationError(
+            f"{function.name} has cpu_bound=True, so its handler runs in another process and has no resources; load "
+            "what it needs in its module, or in a function with @functools.cache"
+        )
+    return portal

@@ -1,0 +1,165 @@
+"""Keeps the state of a function after partitions were added to its input.
+
+Tables keep their number of partitions. So the function must read the grown topics through `NAME.by-key`, with the old
+number, and under the events' own keys. `keep_state` creates that topic, and moves the function's positions to
+`NAME.key-by`. It only reads the function's own group, and its last step is one commit. So it can be repeated.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from sixfold import errors, topics
+from sixfold.bus import offset_metadata, reader
+from sixfold.bus.base import Bus, TopicPartition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import NAMED_TIMERS_TABLE, AnyFunction
+from sixfold.operations import rewind
+from sixfold.process import Process
+from sixfold.state import declarations
+from sixfold.worker import changes, pause, progress, takeover
+from sixfold.worker.origins import find_writers
+from sixfold_events import Event
+
+_GUIDE = "docs/guides/co-partitioning.md shows how to build the state again"
+
+
+class Growth(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `keep_state`."""
+
+    function: str
+    partitions: int
+    """Of the function's tables."""
+    topics: dict[str, int]
+    """The topics that have grown, with their number of partitions."""
+    key_by: dict[str, str]
+    """What the function's `key_by=` must have: the field for the name of each class."""
+
+
+async def keep_state(process: Process, function: AnyFunction) -> Growth:
+    """Prepares a stopped or paused function to read its grown topics with `key_by=`. It may already declare that.
+
+    `process.topology` must have its application. Raises UsageError if its state cannot be kept in this way.
+    """
+    bus, name = process.require_bus(), function.name
+    if function.extension is not None or function.topic_patterns or function.raw_topics:
+        raise errors.UsageError(f"{name} cannot have key_by=, so its state cannot be kept; {_GUIDE}")
+    count = await _count_state_partitions(bus, function)
+    inputs = await bus.count_partitions({item.topic for item in declarations.list_inputs(function)})
+    started = {partition.topic for partition in await bus.committed(name)} | _list_direct_topics(function)
+    grown = {topic: partitions for topic, partitions in inputs.items() if partitions > count and topic in started}
+    if not grown:
+        raise errors.UsageError(
+            f"expected that {name} reads a topic with more than the {count} partitions of its state, found none"
+        )
+    keys = {cls: _select_key(function, cls) for cls in function.on if cls.__event__.topic in grown}
+    target = dataclasses.replace(function, key_by={**function.key_by, **keys})
+    if pending := await _list_unmoved_topics(bus, target, grown):
+        for group in (name, name + key_by.SUFFIX):
+            await rewind.check_stopped(bus, group, process.clock)
+        if state := await pause.read(bus, name):
+            await bus.restore_offsets(name, state.saved_offsets)
+        await _create_by_key_topic(bus, target, count)
+        partitions = [TopicPartition(topic, number) for topic in pending for number in range(grown[topic])]
+        with Wait(f"copying the offsets of {name}"):
+            await _move_positions(process, target, partitions, count)
+    fields = {cls.__name__: field for cls, field in keys.items()}
+    return Growth(function=name, partitions=count, topics=grown, key_by=fields)
+
+
+async def check_rebuild(bus: Bus, function: AnyFunction) -> None:
+    """Raises UsageError if `NAME.by-key` lacks the earlier events of the function, so that a rewind would miss them."""
+    copied = {cls.__event__.topic for cls in function.key_by} - _list_direct_topics(function)
+    committed = await bus.committed(function.name)
+    if grown := sorted({tp.topic for tp, offset in committed.items() if offset and tp.topic in copied}):
+        raise errors.UsageError(
+            f"{function.by_key_topic} lacks the events that {function.name} has read directly from {', '.join(grown)}, "
+            "so a rewind cannot build its tables again; run it under a new name="
+        )
+
+
+def _list_direct_topics(function: AnyFunction) -> set[str]:
+    return {item.topic for item in declarations.list_inputs(function) if not item.is_copied}
+
+
+async def _count_state_partitions(bus: Bus, function: AnyFunction) -> int:
+    counts = [
+        await bus.count_table_partitions(function.name, table) for table in (*function.tables, NAMED_TIMERS_TABLE)
+    ]
+    if not any(counts):
+        raise errors.UsageError(f"{function.name} has no tables or named timers on this bus; start it again")
+    return min(filter(None, counts))
+
+
+def _select_key(function: AnyFunction, cls: type[Event]) -> str:
+    own_key = cls.__event__.key
+    field = function.key_by.get(cls, own_key)
+    if not isinstance(field, str) or own_key not in (None, field):
+        raise errors.UsageError(
+            f"expected the field that is the key of {cls.__name__}'s records, found {field!r}; name it with key= in "
+            f"the class, and not differently in key_by=. If the records have no key, {_GUIDE}"
+        )
+    return field
+
+
+async def _list_unmoved_topics(bus: Bus, target: AnyFunction, grown: Mapping[str, int]) -> list[str]:
+    """Returns the topics that `NAME.key-by` does not copy yet. Raises UsageError if it copies only a part of one."""
+    texts = await bus.committed_metadata(target.name + key_by.SUFFIX)
+    moved = {partition.topic: text for partition, text in texts.items() if declarations.decode_keys(text)}
+    for topic in moved.keys() & grown.keys():
+        expected = declarations.decode_keys(declarations.encode_keys(target, topic))
+        if declarations.decode_keys(moved[topic]) != expected:
+            raise errors.UsageError(f"{target.name} has read only a part of {topic} with key_by=; {_GUIDE}")
+    return [topic for topic in grown if topic not in moved]
+
+
+async def _create_by_key_topic(bus: Bus, target: AnyFunction, count: int) -> None:
+    """A start with `key_by=` may have created the topic with the new number of partitions. It is still empty then."""
+    name = target.by_key_topic
+    partitions = await changes.list_partitions(bus, name)
+    if len(partitions) == count:
+        return
+    if any((await reader.end_offsets(bus, partitions)).values()):
+        raise errors.UsageError(
+            f"expected {count} partitions in {name}, found {len(partitions)} with records; {_GUIDE}"
+        )
+    if partitions:
+        await bus.delete_topic(name)
+    sources = await bus.topics({item.topic for item in declarations.list_inputs(target)})
+    await bus.create_topics([msgspec.structs.replace(topics.build_by_key_spec(target, sources), partitions=count)])
+
+
+async def _move_positions(
+    process: Process, target: AnyFunction, partitions: Sequence[TopicPartition], count: int
+) -> None:
+    """Reads the positions as a new owner would, because after a crash the tables can be ahead of the offsets."""
+    bus = process.require_bus()
+    unordered = dataclasses.replace(target, ordering="partition")
+    committed = await bus.committed(target.name)
+    offsets, texts = {}, {}
+    async with bus.assign(partitions, group=target.name, start=target.start) as consumer:
+        for partition in partitions:
+            is_new = partition.partition >= count and partition not in committed
+            offset = (await bus.offsets(partition)).start if is_new else consumer.position(partition)
+            metadata = await consumer.metadata(partition)
+            progress.check_parts(target, partition, metadata)
+            metadata = await progress.convert(
+                bus,
+                unordered,
+                partition,
+                base=offset,
+                metadata=metadata,
+                checkpoint=await takeover.read_checkpoint(consumer, partition.partition),
+                writers=find_writers(target, process, partition.topic),
+            )
+            finished = offset_metadata.encode(offset, offset_metadata.decode(offset, metadata))
+            offsets[partition] = offset
+            first_count = offset_metadata.encode_time(offset_metadata.PARTITIONS_PREFIX, count)
+            keys = declarations.encode_keys(target, partition.topic)
+            texts[partition] = ";".join(filter(None, (finished, first_count, keys)))
+    async with bus.assign(partitions, group=target.name + key_by.SUFFIX) as consumer:
+        await consumer.commit(offsets=offsets, metadata=texts)

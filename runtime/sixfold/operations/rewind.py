@@ -1,0 +1,459 @@
+"""Moves a function to other offsets, and decides what happens to its state.
+
+A plan is data. `build_plan` does no I/O, so a dry run prints what `apply` would do. While `apply` runs, the function's
+pause record says so. If the command is interrupted, the function stays paused until a rewind has finished.
+
+Rows are deleted with ordinary commits. So local replicas and standby replicas on all machines learn of it from the
+changelog, and the operator needs no permission to delete topics. Source: the application reset tool of Kafka Streams.
+"""
+
+from __future__ import annotations
+
+import datetime
+import shlex
+from collections.abc import Collection, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from sixfold import clock as clocks
+from sixfold import errors
+from sixfold.bus import offset_metadata
+from sixfold.bus.base import Bus, BusError, BusRejectedError, Consumer, Offsets, TopicPartition
+from sixfold.concurrency.waits import Wait
+from sixfold.declaration import key_by
+from sixfold.declaration.functions import PROGRESS_TABLE, SEEN_TABLE, TIMERS_TABLE, AnyFunction
+from sixfold.declaration.topology import Topology
+from sixfold.topics import TICKS, list_uses
+from sixfold.worker import pause, topic_monitor
+from sixfold.workflows.functions import WorkflowFunction
+
+Target = Literal["earliest", "latest", "committed"] | int | datetime.datetime
+TableChoice = Literal["empty", "keep"]
+StateKind = Literal["table", "windows", "timers", "seen ids", "event time"]
+ROWS_PER_COMMIT = 2_000
+ATTEMPTS_MAX = 3
+
+
+class Request(NamedTuple):
+    """The arguments of `sixfold rewind`. None selects all topics or partitions."""
+
+    target: Target
+    topic: str | None = None
+    partition: int | None = None
+    tables: TableChoice | None = None
+
+    def format_command(self, name: str) -> str:
+        """Returns the command line that makes this request for the function `name`."""
+        target = self.target.isoformat() if isinstance(self.target, datetime.datetime) else self.target
+        options = {"--to": target, "--topic": self.topic, "--partition": self.partition, "--tables": self.tables}
+        words = [str(word) for option in options.items() if option[1] is not None for word in option]
+        return shlex.join(["sixfold", "rewind", name, *words])
+
+
+class PartitionOffsets(NamedTuple):
+    """What a plan needs to know about one input partition."""
+
+    readable: Offsets
+    committed: int | None
+    initial: int
+    """Where the function starts without a committed offset."""
+    at_time: int | None = None
+    """The first offset at or after the target, if that is a time."""
+    finished_end: int = 0
+    """The offset after the last record that has finished beyond the committed offset; 0 if there is none."""
+
+
+class Move(msgspec.Struct, frozen=True, kw_only=True):
+    """The old and the new offset of one partition."""
+
+    topic: str
+    partition: int
+    old_offset: int | None
+    """None if the function has committed none."""
+    new_offset: int
+    start_offset: int
+    end_offset: int
+
+
+class StateStep(msgspec.Struct, frozen=True, kw_only=True):
+    """What happens to one table of the function."""
+
+    kind: StateKind
+    table: str
+    emptied_partitions: list[int]
+    """Its other partitions keep their rows."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a rewind changes."""
+
+    function: str
+    command: str
+    moves: list[Move]
+    state: list[StateStep]
+    repeated_outputs: list[str]
+    """Topics to which the function may emit events again. Their old events stay."""
+    warnings: list[str]
+
+    @property
+    def emptied_partitions(self) -> list[int]:
+        """The partition numbers that lose rows or timers."""
+        steps = [step for step in self.state if step.kind in ("table", "windows", "timers")]
+        return sorted({number for step in steps for number in step.emptied_partitions})
+
+
+async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[TopicPartition, PartitionOffsets]:
+    """Reads the offsets of all partitions that `function` consumes. Changes nothing.
+
+    Raises UsageError if its tables were created for another number of partitions, which no rewind repairs.
+    """
+    names = function.resolve_sources(await topic_monitor.list_source_candidates(bus, function))
+    counts = await bus.count_partitions(names)
+    await _check_partition_counts(bus, function, {name: counts[name] for name in _list_inputs(function, counts)})
+    committed = await bus.committed(function.name)
+    texts = await bus.committed_metadata(function.name)
+    partitions = [TopicPartition(name, number) for name, count in counts.items() for number in range(count)]
+    offsets: dict[TopicPartition, PartitionOffsets] = {}
+    with Wait("reading offsets") as wait:
+        for partition in partitions:
+            wait.count(len(offsets), len(partitions), "partitions")
+            readable = await bus.offsets(partition)
+            start, initial = function.start, readable.start
+            if partition.topic not in (function.retry_topic, function.by_key_topic) and start.at != "earliest":
+                initial = readable.end if start.at == "latest" else await bus.offset_at(partition, start.timestamp_ms)
+            at_time = None
+            if isinstance(target, datetime.datetime):
+                at_time = await bus.offset_at(partition, round(target.timestamp() * 1000))
+            finished = offset_metadata.decode(committed.get(partition, 0), texts.get(partition, ""))
+            finished_end = max((end for _, end in finished), default=0)
+            offsets[partition] = PartitionOffsets(readable, committed.get(partition), initial, at_time, finished_end)
+    return offsets
+
+
+async def _check_partition_counts(bus: Bus, function: AnyFunction, inputs: Mapping[str, int]) -> None:
+    for table in function.tables:
+        table_count = await bus.count_table_partitions(function.name, table)
+        for topic, count in inputs.items():
+            if table_count not in (0, count):
+                raise errors.UsageError(
+                    f"expected {table_count} partitions in {topic}, as in the table {table}, found {count}. A rewind "
+                    f"does not change the partitions of a table, so {function.name} would still stop; "
+                    "docs/guides/co-partitioning.md shows how to continue"
+                )
+
+
+def build_plan(
+    function: AnyFunction,
+    request: Request,
+    offsets: Mapping[TopicPartition, PartitionOffsets],
+    topology: Topology | None = None,
+) -> Plan:
+    """Decides the new offsets, and which state is deleted. Raises UsageError if the request is invalid or unsafe.
+
+    `topology` has the function's application; by default, it has no other function.
+    """
+    topology = topology or Topology([function])
+    others = list(topology.functions.values())
+    inputs = _list_inputs(function, {partition.topic for partition in offsets})
+    _check_request(function, request, inputs)
+    selected = _select_partitions(function, request, offsets)
+    moves, replayed = [], set[int]()
+    for partition in selected:
+        entry = offsets[partition]
+        if partition.topic in inputs or partition.topic == request.topic:
+            new_offset = _resolve_target(partition, request.target, entry)
+            is_forward = new_offset == entry.readable.end or new_offset > (entry.committed or 0)
+            if request.target != "committed" and not is_forward:
+                replayed.add(partition.partition)
+        else:
+            new_offset = _resolve_derived(partition, request, entry)
+        moves.append(
+            Move(
+                topic=partition.topic,
+                partition=partition.partition,
+                old_offset=entry.committed,
+                new_offset=new_offset,
+                start_offset=entry.readable.start,
+                end_offset=entry.readable.end,
+            )
+        )
+    emptied = {partition.partition for partition in selected} if request.tables == "empty" else set()
+    keeps_time = _omits_inputs(request, inputs)
+    outputs = [cls.__event__.topic for cls in function.emits] if replayed else []
+    return Plan(
+        function=function.name,
+        command=request.format_command(function.name),
+        moves=moves,
+        state=_plan_state(function, topology, sorted(emptied), sorted(replayed | emptied), keeps_time=keeps_time),
+        repeated_outputs=sorted(set(outputs)),
+        warnings=[
+            *_list_offset_warnings(function, request, moves, inputs),
+            *(_list_finished_warnings(function, moves, offsets) if request.tables == "keep" else ()),
+            *(_list_replay_warnings(function, request, outputs, others, keeps_time=keeps_time) if replayed else ()),
+        ],
+    )
+
+
+def _list_inputs(function: AnyFunction, topics: Collection[str]) -> list[str]:
+    """Returns those of `topics` to which the target applies: all but those that the function fills itself."""
+    consumed = sorted(set(topics) - {function.retry_topic, TICKS.name})
+    foreign = {function.get_input_topic(cls) for cls in function.on if cls not in function.emits}
+    own = {function.get_input_topic(cls) for cls in function.on} - foreign
+    return [topic for topic in consumed if topic not in own] or consumed
+
+
+def _check_request(function: AnyFunction, request: Request, inputs: Sequence[str]) -> None:
+    name = function.name
+    if isinstance(function, key_by.KeyByFunction) and request.target not in ("committed", "latest"):
+        is_one_partition = isinstance(request.target, int) and request.partition is not None
+        if not is_one_partition:
+            raise errors.UsageError(
+                f"{name} would copy events again, and {function.target.name} would handle them twice; "
+                f"rewind {function.target.name} instead"
+            )
+    if isinstance(function, WorkflowFunction):
+        _check_workflow_request(function, request)
+    if function.tables and request.tables is None:
+        raise errors.UsageError(
+            f"{name} has tables ({', '.join(function.tables)}), so choose what happens to them: `--tables empty` "
+            "deletes their rows and the timers; `--tables keep` keeps them, and events that are handled again count twice"
+        )
+    if request.tables == "empty" and _omits_inputs(request, inputs):
+        raise errors.UsageError(
+            f"the state of {name} comes from {', '.join(inputs) or 'its schedule'}, so {request.topic} alone cannot "
+            "rebuild it; omit --topic, or use `--tables keep`"
+        )
+
+
+def _check_workflow_request(function: WorkflowFunction, request: Request) -> None:
+    """Allows only the repairs that other errors name: the router may skip events, and the owner may stay in place."""
+    name = function.workflow.name
+    if function.is_owner and (request.target, request.tables) != ("committed", "keep"):
+        raise errors.UsageError(
+            f"{name} is a workflow: its runs would repeat finished steps, or wait for skipped messages; use `sixfold runs "
+            "cancel`, or run the workflow under another name="
+        )
+    if not function.is_owner and request.target not in ("committed", "latest") and request.partition is None:
+        raise errors.UsageError(
+            f"{function.name} would send the runs of {name} their signals twice, and start expired runs again; publish "
+            "the events that you need again, or move one partition with --topic and --partition"
+        )
+
+
+def _omits_inputs(request: Request, inputs: Sequence[str]) -> bool:
+    return request.topic is not None and list(inputs) != [request.topic]
+
+
+def _select_partitions(
+    function: AnyFunction, request: Request, partitions: Collection[TopicPartition]
+) -> list[TopicPartition]:
+    topics = sorted({partition.topic for partition in partitions})
+    if not topics:
+        raise errors.UsageError(f"no topic of {function.name} exists on this bus; check --bus and --data-dir")
+    if request.topic is not None and request.topic not in topics:
+        raise errors.UsageError(
+            f"{function.name} does not consume {request.topic}; expected one of {', '.join(topics)}"
+        )
+    # Retries and the function's own events belong to the state that is deleted.
+    topic = None if request.tables == "empty" else request.topic
+    in_topic = [partition for partition in sorted(partitions) if topic in (None, partition.topic)]
+    selected = [partition for partition in in_topic if request.partition in (None, partition.partition)]
+    if not selected:
+        last = max(partition.partition for partition in in_topic)
+        raise errors.UsageError(f"there is no partition {request.partition}; expected 0 to {last}")
+    return selected
+
+
+def _resolve_target(partition: TopicPartition, target: Target, entry: PartitionOffsets) -> int:
+    start, end = entry.readable
+    if isinstance(target, datetime.datetime):
+        assert entry.at_time is not None
+        return min(entry.at_time, end)
+    if target in ("earliest", "latest"):
+        return start if target == "earliest" else end
+    if isinstance(target, int):
+        offset = target
+    else:
+        offset = entry.initial if entry.committed is None else max(entry.committed, start)
+    if not start <= offset <= end:
+        raise errors.UsageError(
+            f"{partition.topic}:{partition.partition} has the offsets {start} to {end}, found {offset}; choose one "
+            f"with `--to OFFSET --topic {partition.topic} --partition {partition.partition}`, or give a time such "
+            "as 2026-03-01T12:00Z"
+        )
+    return offset
+
+
+def _resolve_derived(partition: TopicPartition, request: Request, entry: PartitionOffsets) -> int:
+    """Returns the new offset in a topic that the function fills itself.
+
+    It never moves back, because the function fills it again. With empty tables, its old records would count twice.
+    """
+    start, end = entry.readable
+    if request.tables == "empty" and partition.topic != TICKS.name:
+        return end
+    return entry.initial if entry.committed is None else min(max(entry.committed, start), end)
+
+
+def _plan_state(
+    function: AnyFunction, topology: Topology, emptied: list[int], replayed: list[int], *, keeps_time: bool
+) -> list[StateStep]:
+    """Seen ids and the checkpoint of event time would skip the events of a replay, so they are deleted for it.
+
+    With `keeps_time` the checkpoint stays, because it also says which records of the other topics are handled.
+    """
+    kinds: dict[str, tuple[StateKind, list[int]]] = {
+        **dict.fromkeys(function.tables, ("table", emptied)),
+        **{spec.name: ("windows", emptied) for spec in function.windows},
+        TIMERS_TABLE: ("timers", emptied),
+        SEEN_TABLE: ("seen ids", replayed),
+        PROGRESS_TABLE: ("event time", [] if keeps_time else replayed),
+    }
+    used = {use.table for use in list_uses(function, topology)}
+    return [
+        StateStep(kind=kind, table=table, emptied_partitions=numbers)
+        for table, (kind, numbers) in kinds.items()
+        if table in used
+    ]
+
+
+def _list_offset_warnings(
+    function: AnyFunction, request: Request, moves: Sequence[Move], inputs: Collection[str]
+) -> list[str]:
+    warnings = []
+    for topic in dict.fromkeys(move.topic for move in moves):
+        topic_moves = [move for move in moves if move.topic == topic]
+        skipped = sum(max(0, move.new_offset - max(move.old_offset or 0, move.start_offset)) for move in topic_moves)
+        if skipped:
+            warnings.append(f"Up to {skipped:,} unhandled records of {topic} are skipped.")
+        if topic == function.by_key_topic and isinstance(request.target, datetime.datetime):
+            warnings.append(f"In {topic}, the time is compared with the time at which each event was copied.")
+        is_incomplete = topic in inputs and any(move.new_offset for move in topic_moves)
+        if is_incomplete and request.tables == "empty" and function.tables:
+            warnings.append(f"The tables will lack the events of {topic} before the new offsets.")
+    if request.target == "committed" and request.tables != "empty":
+        warnings.append("Events after the committed offsets are handled, even if they were handled before.")
+    return warnings
+
+
+def _list_finished_warnings(
+    function: AnyFunction, moves: Sequence[Move], offsets: Mapping[TopicPartition, PartitionOffsets]
+) -> list[str]:
+    """A rewind deletes the list of finished records, also if it moves forward."""
+    ends = ((move, offsets[TopicPartition(move.topic, move.partition)].finished_end) for move in moves)
+    return [
+        f"Some events of {move.topic}:{move.partition} from offset {move.new_offset} to {end - 1} have finished before "
+        f"earlier ones. They are handled again, and may count twice in {', '.join(function.tables)}."
+        for move, end in ends
+        if function.tables and move.new_offset < end
+    ]
+
+
+def _list_replay_warnings(
+    function: AnyFunction,
+    request: Request,
+    outputs: Collection[str],
+    others: Collection[AnyFunction],
+    *,
+    keeps_time: bool,
+) -> list[str]:
+    warnings = [
+        "The handler's side effects happen again, and events that fail again become new dead letters.",
+        (
+            "Waiting dead letters stay. A redrive would repeat those whose events are handled again: discard them with "
+            f"`sixfold dlq drop {function.name}` before the function continues."
+        ),
+    ]
+    if function.tables and request.tables == "keep":
+        warnings.append(f"Events that are handled again count twice in {', '.join(function.tables)}.")
+    if function.ordering == "time" and keeps_time:
+        warnings.append(f"The function's time does not move back, so the events of {request.topic} are late.")
+    elif function.windows:
+        warnings.append("Windows that were closed are opened and emitted again.")
+    for other in others:
+        if shared := sorted(set(outputs).intersection(other.resolve_sources(outputs))):
+            consequence = f", and may count them twice in {', '.join(other.tables)}" if other.tables else ""
+            warnings.append(f"{other.name} gets the events of {', '.join(shared)} again{consequence}.")
+    return warnings
+
+
+async def check_stopped(bus: Bus, name: str, clock: clocks.Clock) -> None:
+    """Raises UsageError if the function `name` runs. If it is paused, waits until its workers have stopped."""
+    if await pause.read(bus, name) is not None:
+        await pause.wait_for_workers(bus, name, clock)
+    elif members := await bus.list_members(name):
+        raise errors.UsageError(f"{name} is running ({', '.join(members)}); first run `sixfold pause {name}`")
+
+
+async def apply(bus: Bus, plan: Plan, clock: clocks.Clock) -> bool:
+    """Executes `plan`, after `check_stopped`. Returns whether the function is paused afterwards.
+
+    It is paused meanwhile in any case, so that a worker that starts waits. After an error or a crash it stays paused,
+    and this must be called again. Raises UsageError if an unfinished rewind has emptied tables that `plan` keeps.
+    """
+    name = plan.function
+    for step in plan.state:  # raises for a changelog that this user may not see, which would otherwise keep its rows
+        await bus.count_table_partitions(name, step.table)
+    state = await pause.read(bus, name)
+    unfinished = state and state.rewind
+    if unfinished and not set(unfinished.emptied_partitions) <= set(plan.emptied_partitions):
+        raise errors.UsageError(
+            f"an unfinished rewind may have deleted a part of the state of {name}; run it again: {unfinished.command}"
+        )
+    resumes = state is None or bool(unfinished and unfinished.resumes)
+    state = state or pause.Pause(since_ms=clocks.now_ms(clock))
+    marker = pause.UnfinishedRewind(command=plan.command, emptied_partitions=plan.emptied_partitions, resumes=resumes)
+    await pause.write(bus, name, msgspec.structs.replace(state, rewind=marker))
+    try:
+        await _reset_with_retries(bus, plan, clock)
+    except errors.SixfoldError as error:
+        raise errors.SixfoldError(
+            f"the rewind has not finished, so {name} stays paused: {error}. Then run it again: {plan.command}"
+        ) from error
+    finished = None if resumes else pause.Pause(since_ms=state.since_ms, saved_offsets=await bus.save_offsets(name))
+    await pause.write(bus, name, finished)
+    return not resumes
+
+
+async def _reset_with_retries(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
+    """A worker that has checked for a pause just before it began still joins once, which fences this command."""
+    for remaining in reversed(range(ATTEMPTS_MAX)):
+        await pause.wait_for_workers(bus, plan.function, clock)
+        try:
+            await _reset(bus, plan, clock)
+        except (BusError, errors.UsageError) as error:
+            if not remaining or isinstance(error, BusRejectedError):
+                raise
+        else:
+            return
+
+
+async def _reset(bus: Bus, plan: Plan, clock: clocks.Clock) -> None:
+    offsets = {TopicPartition(move.topic, move.partition): move.new_offset for move in plan.moves}
+    with Wait(f"committing the new offsets of {plan.function}"):
+        await bus.reset_offsets(plan.function, offsets)
+    numbers = {number for step in plan.state for number in step.emptied_partitions}
+    if numbers:
+        partitions = [partition for partition in offsets if partition.partition in numbers]
+        with Wait(f"reading the tables of {plan.function}"):
+            async with bus.assign(partitions, group=plan.function) as consumer:
+                for step in plan.state:
+                    await _empty_table(consumer, step, offsets)
+    await pause.wait_for_workers(bus, plan.function, clock)  # one that has joined may have read half of the changes
+    committed = await bus.committed(plan.function)
+    if any(committed.get(partition) != offset for partition, offset in offsets.items()):
+        raise errors.UsageError("another program has committed offsets for its group meanwhile; stop it")
+
+
+async def _empty_table(consumer: Consumer, step: StateStep, offsets: Mapping[TopicPartition, int]) -> None:
+    count = 0
+    with Wait(f"emptying table {step.table}") as wait:
+        for number in step.emptied_partitions:
+            own_offsets = {partition: offset for partition, offset in offsets.items() if partition.partition == number}
+            start = b""
+            while rows := await consumer.scan_rows(step.table, number, start=start, limit=ROWS_PER_COMMIT):
+                keys = [key for key, _ in rows]
+                await consumer.commit(state={(step.table, number): dict.fromkeys(keys)}, offsets=own_offsets)
+                start, count = keys[-1], count + len(keys)
+                wait.count(count, unit="rows")
