@@ -31,7 +31,8 @@ from sixfold.process import Process
 from sixfold.worker import runner
 from sixfold_events.type_registry import TypeRegistry
 
-FUNCTIONS, EVENTS_PER_S = 500, 5_000
+FUNCTIONS = 500
+EVENTS_PER_S = 5_000
 BURSTS_PER_S = 50
 """Each burst goes to the topic of the next function."""
 WATCH_S = 25.0
@@ -100,7 +101,8 @@ async def measure(directory: Path, tree: ProcessTree) -> dict[str, float]:
     """All figures."""
     system = system_file.read(tree.data_dir)
     assert system is not None
-    gateway, signature = system.processes["gateway"], OperatorSignature(tree.data_dir)
+    gateway = system.processes["gateway"]
+    signature = OperatorSignature(tree.data_dir)
     async with httpx.AsyncClient(base_url=system.gateway_url, auth=signature, trust_env=False, timeout=30) as http:
 
         async def rate() -> float:

@@ -27,7 +27,8 @@ from sixfold.topics import REPORTS
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.system import ProcessMetricsReported
 
-FEW, MANY = 30, 1_000
+FEW = 30
+MANY = 1_000
 RATIO_MAX = 1.2
 IDLE_S = 330.0
 """Longer than the five minutes after which each of aiokafka's clients refreshes its metadata."""

@@ -27,8 +27,10 @@ from bench.runtime.sides import SideError
 from sixfold.bus import Bus, NewRecord, TopicSpec, open_bus
 
 BYTES_PER_S = 80 * 1024
-EVENTS, PARTITIONS = 4_000, 6
-RATIO_MAX, TWICE_PERCENT_MAX = 1.5, 1.0
+EVENTS = 4_000
+PARTITIONS = 6
+RATIO_MAX = 1.5
+TWICE_PERCENT_MAX = 1.0
 WINDOW_S = 12.0
 """A broker forgets a user's earlier traffic after this time. Each side then starts with the same burst."""
 RUN_TIMEOUT_S = 600.0
@@ -61,7 +63,8 @@ def _read(bootstrap: str, topic: str, isolation: str) -> list[Any]:
     """Returns all messages of `topic`."""
     settings = {"isolation.level": isolation, "enable.partition.eof": True, "enable.auto.commit": False}
     consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": "reader", **settings})
-    messages, ended = [], set[int | None]()
+    messages = []
+    ended = set[int | None]()
     with contextlib.closing(consumer):
         start = confluent_kafka.OFFSET_BEGINNING
         consumer.assign([confluent_kafka.TopicPartition(topic, index, start) for index in range(PARTITIONS)])
@@ -130,7 +133,8 @@ async def measure(bus: Bus, bootstrap: str, directory: Path) -> dict[str, Any]:
         counts = Counter(message.key() for message in committed)
         if len(counts) != EVENTS or (name == "exactly-once" and counts.total() != EVENTS):
             raise SideError(f"{name}: expected {EVENTS} events, found {len(counts)} in {counts.total()} records")
-        prefix, twice_percent = name.replace("-", "_"), 100 * (len(written) - EVENTS) / EVENTS
+        prefix = name.replace("-", "_")
+        twice_percent = 100 * (len(written) - EVENTS) / EVENTS
         results |= print_results({f"{prefix}_s": seconds, f"{prefix}_twice_percent": twice_percent})
     await asyncio.sleep(WINDOW_S)
     peer_s = await asyncio.to_thread(_run_peer, bootstrap, committed)

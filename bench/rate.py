@@ -34,7 +34,8 @@ WORKERS = 3
 PARTITIONS = 6
 EVENTS = 150
 RESPONSE_S = 0.05
-SHARE_MIN, REJECTED_MAX = 0.9, 0.01
+SHARE_MIN = 0.9
+REJECTED_MAX = 0.01
 NAME = os.environ.get("BENCH_RATE_NAME") or f"bench-rate-{uuid.uuid4().hex[:8]}"
 
 

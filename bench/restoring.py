@@ -34,7 +34,8 @@ START_MS = 1_764_000_000_000
 def batches(payload_bytes: int, record_bytes: int) -> Iterator[BackupBatch]:
     """Records as a busy writer batches them, a batch every 10 ms."""
     rng = random.Random(7)
-    epoch, lsn = make_epoch(1, 7), 1
+    epoch = make_epoch(1, 7)
+    lsn = 1
     filler = rng.randbytes(record_bytes)
     for batch_index in range(payload_bytes // (record_bytes * BATCH_RECORDS)):
         records = [(lsn + index).to_bytes(8, "big") + filler[8:] for index in range(BATCH_RECORDS)]
@@ -51,7 +52,8 @@ async def restore_1gb_s(
 
     `directory` must be empty and have room for eight times the payload; what is in it afterwards is the caller's.
     """
-    clock, registry = clocks.SystemClock(), load_catalog().registry
+    clock = clocks.SystemClock()
+    registry = load_catalog().registry
     backups = object_store.open_store(str(directory / "backups"))
     source_archive = archive.Archive(backups, "big")
     source_archive.refresh()

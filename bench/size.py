@@ -84,7 +84,8 @@ def tree(data_dir: Path) -> dict[int, list[str]]:
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # it has ended meanwhile
             stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
-    processes, waiting = {}, [recorded.pid]
+    processes = {}
+    waiting = [recorded.pid]
     while waiting:
         pid = waiting.pop()
         processes[pid] = stats[pid]
@@ -118,7 +119,8 @@ def pss_only_mb() -> float:
 
 def idle_cpu_percent(data_dir: Path) -> float:
     """CPU time over a minute without a request, in percent of one core."""
-    before, start_s = cpu_s(data_dir), time.perf_counter()
+    before = cpu_s(data_dir)
+    start_s = time.perf_counter()
     time.sleep(IDLE_S)
     return (cpu_s(data_dir) - before) / (time.perf_counter() - start_s) * 100
 

@@ -69,7 +69,8 @@ def build(directory: Path) -> list[Path]:
     """Builds the release into `directory`. Returns its files. Raises CalledProcessError."""
     directory.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
-        source, built = Path(scratch) / "source", Path(scratch) / "built"
+        source = Path(scratch) / "source"
+        built = Path(scratch) / "built"
         source.mkdir()
         archive = subprocess.check_output(["git", "-c", "core.autocrlf=false", "archive", "HEAD"], cwd=ROOT)
         subprocess.run(["tar", "--extract", "--directory", source], input=archive, check=True)

@@ -67,7 +67,8 @@ def test_each_zone_has_a_gateway_and_shares_no_disk_but_the_secrets() -> None:
 
 def test_builds_run_where_no_secret_is_mounted() -> None:
     """Of the system's directories: repositories, which they cannot write, and what builds make. They run nowhere else."""
-    builds, functions = SERVICES["builds"], SERVICES["functions-a"]
+    builds = SERVICES["builds"]
+    functions = SERVICES["functions-a"]
     assert builds["command"][-3:] == ["run", "pipeline.build", "pipeline.build.pull-request"]
     assert builds["healthcheck"]["test"][-1] == f"/data/run/run.{'+'.join(builds['command'][-2:])}.ready"
     assert functions["command"][functions["command"].index("pipeline.build") - 1] == "--without"

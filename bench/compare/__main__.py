@@ -69,12 +69,16 @@ def read_usage() -> ratios.Usage:
     A parent's figure includes the children that it has waited for. Children are read first, so a process that ends
     during the reading may count twice, but is never missed.
     """
-    at_s, parents, used = time.monotonic(), {}, {}
+    at_s = time.monotonic()
+    parents = {}
+    used = {}
     for pid in sorted((int(name) for name in os.listdir("/proc") if name.isdigit()), reverse=True):
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-            parents[pid], used[pid] = int(fields[1]), sum(map(int, fields[11:15]))
-    ours, count = {os.getpid()}, 0
+            parents[pid] = int(fields[1])
+            used[pid] = sum(map(int, fields[11:15]))
+    ours = {os.getpid()}
+    count = 0
     while len(ours) > count:
         count = len(ours)
         ours |= {pid for pid, parent in parents.items() if parent in ours}
@@ -88,7 +92,8 @@ def read_usage() -> ratios.Usage:
 @contextlib.contextmanager
 def metered() -> Iterator[list[ratios.Usage]]:
     """Read the usage five times a second while the block runs."""
-    readings, stopping = [read_usage()], threading.Event()
+    readings = [read_usage()]
+    stopping = threading.Event()
 
     def read() -> None:
         while not stopping.wait(SAMPLE_S):
@@ -133,7 +138,8 @@ def run(command: Sequence[str], only: str) -> ratios.Run:
 
 def run_in_turns(bench: str, old: Path, count: int, only: str) -> list[tuple[ratios.Run, ratios.Run]]:
     """Run each revision's own benchmark `count` times. Return the runs of each turn: new, old."""
-    directories, turns = {"new": ROOT, "old": old}, []
+    directories = {"new": ROOT, "old": old}
+    turns = []
     for index in range(count):
         runs = {}
         for side in ("new", "old") if index % 2 == 0 else ("old", "new"):

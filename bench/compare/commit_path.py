@@ -111,7 +111,8 @@ async def _measure_appends(
 
 async def main(old: Path, bus: str, count: int) -> None:
     """Measures and prints."""
-    size, checkouts = scale.from_environment(), {"new": ROOT, "old": old}
+    size = scale.from_environment()
+    checkouts = {"new": ROOT, "old": old}
     turns: Turns = [{revision: {} for revision in checkouts} for _ in range(count)]
     for clients_by_key, measure in ((COMMITS, _measure_commits), (APPENDS, _measure_appends)):
         if clients := [number for key, number in clients_by_key.items() if size.wants(key)]:

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 from bench.compare.work import Work
 
-LOWEST, HIGHEST = 0.95, 1.05
+LOWEST = 0.95
+HIGHEST = 1.05
 """Limits of a ratio: the lowest if higher is better, the highest if lower is better."""
 ACCEPTED_LOSSES = {"noop_vs_*": 0.12, "gdk_*": 0.25}
 """Share of a rate that these results may lose instead: an empty handler, and a signed KMS call."""
@@ -62,7 +63,8 @@ class Ratio(NamedTuple):
 
 def others_share(usage: Sequence[Usage]) -> float:
     """Return the share of the processors that other programs used during a run."""
-    first, last = usage[0], usage[-1]
+    first = usage[0]
+    last = usage[-1]
     return max(0.0, last.busy_s - first.busy_s - (last.ours_s - first.ours_s)) / (last.all_s - first.all_s)
 
 
@@ -118,11 +120,13 @@ def compare(turns: Sequence[tuple[Run, Run]], *, by_cpu: bool, only: Sequence[st
     """Return the ratio of each result over all turns (new, old); None if a run lacks the figure."""
     comparison: dict[str, Ratio | None] = {}
     for key in {key: 0 for turn in turns for run in turn for key in (*run.report, *dict(figures(run.report)))}:
-        better, measure = direction(key), "value"
+        better = direction(key)
+        measure = "value"
         if better is None or (only and "." not in key and key not in only):
             continue
         if by_cpu and not SAME_ANYWHERE.search(key):
-            better, measure = "lower", "cpu"
+            better = "lower"
+            measure = "cpu"
         read = cpu_us if measure == "cpu" else _value
         pairs = [
             (new, old)
@@ -131,7 +135,8 @@ def compare(turns: Sequence[tuple[Run, Run]], *, by_cpu: bool, only: Sequence[st
         ]
         if len(pairs) == len(turns):
             ratios = [_ratio(new, old) for new, old in pairs]
-            ratio, medians = statistics.median(ratios), [statistics.median(side) for side in zip(*pairs, strict=True)]
+            ratio = statistics.median(ratios)
+            medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
             missed = _misses_limit(key, better, ratio, growth=medians[0] - medians[1]) or _is_below_floor(key, turns)
             comparison[key] = Ratio(measure, better, ratio, min(ratios), max(ratios), missed, *medians)
         elif "." not in key:
@@ -143,10 +148,12 @@ def _misses_limit(key: str, better: str, ratio: float, *, growth: float) -> bool
     """Return whether a result has become worse than its limit allows. `growth` is new minus old."""
     if key in ACCEPTED_GROWTH_MB:
         return growth > ACCEPTED_GROWTH_MB[key]
-    lowest, highest = LOWEST, HIGHEST
+    lowest = LOWEST
+    highest = HIGHEST
     for pattern, loss in ACCEPTED_LOSSES.items():
         if fnmatch.fnmatch(key, pattern):
-            lowest, highest = 1 - loss, 1 / (1 - loss)
+            lowest = 1 - loss
+            highest = 1 / (1 - loss)
     return ratio < lowest if better == "higher" else ratio > highest
 
 

@@ -122,7 +122,8 @@ def log_work(measurement: str) -> Callable[[Callable[P, Coroutine[Any, Any, T]]]
     def decorate(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
         @functools.wraps(function)
         async def wrapper(*arguments: P.args, **keywords: P.kwargs) -> T:
-            begin_s, cpu_s = time.monotonic(), time.process_time()
+            begin_s = time.monotonic()
+            cpu_s = time.process_time()
             result = await function(*arguments, **keywords)
             if path := os.environ.get(LOG):
                 call = Call(begin_s, time.monotonic(), time.process_time() - cpu_s)

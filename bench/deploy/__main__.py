@@ -30,7 +30,8 @@ BARS = {
 
 async def main() -> int:
     """Measures and prints. Returns the exit code."""
-    size, report = scale.from_environment(), dict[str, float]()
+    size = scale.from_environment()
+    report = dict[str, float]()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
     def scaled(default: int) -> int:

@@ -34,7 +34,9 @@ class Agent:
     """A simulated agent."""
 
     def __init__(self, system: System, name: str, fleet: str) -> None:
-        self.name, self.fleet, self.downloads = name, fleet, 0
+        self.name = name
+        self.fleet = fleet
+        self.downloads = 0
         self.connected = asyncio.Event()
         credential = registration.ensure_credential(system.data_dir, name, fleet)
         key = credentials.read_signing_key(credential, kind=registration.KIND, name=name)
@@ -115,14 +117,17 @@ async def _per_minute(
     groups: list[str], callers: int, seconds: float, deploy: Callable[[int, str], Awaitable[None]]
 ) -> float:
     """Lets `callers` deploy to their share of the groups by turns. Returns how many calls ended in a minute."""
-    start_s, count = time.monotonic(), 0
+    start_s = time.monotonic()
+    count = 0
 
     async def call(index: int) -> None:
         nonlocal count
-        own, turn = groups[index::callers], 0
+        own = groups[index::callers]
+        turn = 0
         while own and time.monotonic() < start_s + seconds:
             await deploy(index, own[turn % len(own)])
-            turn, count = turn + 1, count + 1
+            turn = turn + 1
+            count = count + 1
 
     await asyncio.gather(*map(call, range(callers)))
     return count / (time.monotonic() - start_s) * 60
@@ -172,7 +177,9 @@ async def large_fleet(count: int) -> dict[str, float]:
         async with connected(agents):
             await _create_groups(system, ["large"])
             artifact = await store_revision(system, write_revision(system.data_dir / "revision", 1_000_000))
-            api, gateway, start_s = system.api(), (await system.pids())["gateway"], time.monotonic()
+            api = system.api()
+            gateway = (await system.pids())["gateway"]
+            start_s = time.monotonic()
             name = await api.create("web", "large", artifact, deploymentConfigName="CodeDeployDefault.AllAtOnce")
             info = await api.wait_for_end(name, every_s=1.0)
             api.connection.close()

@@ -46,7 +46,8 @@ class Site:
     """A fleet behind Sixfold's HAProxy, the clients of its service, and what they and the service have seen."""
 
     def __init__(self, system: System) -> None:
-        self.system, self.api = system, system.api()
+        self.system = system
+        self.api = system.api()
         self.port, self._instance_port, self._collector_port = free_ports(3)
         self.sent = 0
         self.failed = set[int]()
@@ -124,7 +125,8 @@ class Site:
         headers = {"connection": "close"} if kind == "new" else {}
         while not self._stopping:
             request, self.sent = self.sent, self.sent + 1
-            path, body = f"/{kind}/{request}", b"x" * 1000 if request % 3 == 0 else b""
+            path = f"/{kind}/{request}"
+            body = b"x" * 1000 if request % 3 == 0 else b""
             try:
                 async with asyncio.timeout(60):
                     response = await connection.request("POST" if body else "GET", path, body, headers)
@@ -250,13 +252,16 @@ def _has_sockets(pid: int) -> bool:
 
 async def crashes(count: int, seed: int) -> dict[str, float]:
     """Kills the gateway, the functions, an agent or HAProxy once in each of `count` deployments."""
-    rng, outcomes, wrong = random.Random(seed), Counter[str](), 0
+    rng = random.Random(seed)
+    outcomes = Counter[str]()
+    wrong = 0
     async with running() as system, (site := Site(system)).running(), _in_background(site.detect_half_installed()):
         await system.run("deploy", "group", "set", "web", "web", "--config", "HalfAtATime")
         while (number := outcomes.total()) < count:
             if number == count // 2:
                 await site.set_style("blue-green")
-            deployment, victim = await site.create(), rng.choice(("gateway", "functions", "agent", "haproxy"))
+            deployment = await site.create()
+            victim = rng.choice(("gateway", "functions", "agent", "haproxy"))
             ending = asyncio.create_task(site.outcome(deployment))
             await asyncio.wait([ending], timeout=rng.uniform(0, 5))
             pid = 0 if ending.done() else await _find_pid(site, victim, rng)

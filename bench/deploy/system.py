@@ -30,7 +30,9 @@ class Connection:
 
     def __init__(self, port: int, key: tuple[str, str] | None = None, service: str = "sixfold") -> None:
         """With `key`, requests are signed for `service`."""
-        self._port, self._key, self._service = port, key, service
+        self._port = port
+        self._key = key
+        self._service = service
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def request(

@@ -137,7 +137,8 @@ class Case:
     async def _read_results(self, count: int) -> dict[object, set[object]]:
         """Waits for the results of `count` keys, as long as the functions make progress."""
         cls = RESULTS.get(self._name, app.DayTotal)
-        registry, topic = TypeRegistry([cls]), cls.__event__.topic
+        registry = TypeRegistry([cls])
+        topic = cls.__event__.topic
         partitions = [TopicPartition(topic, number) for number in range((await self._bus.topics())[topic].partitions)]
         results: dict[object, set[object]] = collections.defaultdict(set)
         offsets: object = None
@@ -151,7 +152,8 @@ class Case:
                         results[key].add(value)
                 committed = [await self._bus.committed(function.name) for function in self._functions]
                 if committed != offsets:
-                    offsets, progress_s = committed, time.monotonic()
+                    offsets = committed
+                    progress_s = time.monotonic()
         return results
 
 
@@ -177,7 +179,8 @@ def provide_bus(kind: str) -> Iterator[str]:
 async def measure(name: str, count: int, url: str, faults_s: float) -> dict[str, Any]:
     """Runs one case in a new directory, beside the project so that it is on a disk. Shows the log of a failure."""
     with tempfile.TemporaryDirectory(prefix=".bench-", dir=ROOT) as path:
-        directory, is_right = Path(path), False
+        directory = Path(path)
+        is_right = False
         try:
             async with open_bus(url, data_dir=directory) as bus:
                 case = Case(name, count, bus, directory)

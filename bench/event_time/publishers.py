@@ -66,7 +66,8 @@ async def publish_live(bus: Bus, case: str, count: int, duration_s: float) -> No
 
 async def publish_history(bus: Bus, count: int) -> None:
     """Publishes purchases with their own times as origins."""
-    client, purchases = publisher.Publisher(bus, source="/bench"), generate_purchases(count)
+    client = publisher.Publisher(bus, source="/bench")
+    purchases = generate_purchases(count)
     times = origin.HistoryTimes()
     while batch := list(itertools.islice(purchases, BATCH_RECORDS)):
         records = []

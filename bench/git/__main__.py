@@ -30,7 +30,9 @@ JOBS = 8
 
 async def main() -> int:
     """Measures and prints. Returns the exit code."""
-    size, report, signals = scale.from_environment(), dict[str, float](), sides.Signals()
+    size = scale.from_environment()
+    report = dict[str, float]()
+    signals = sides.Signals()
 
     def scaled(default: int) -> int:
         return size.records(default, multiple=1)

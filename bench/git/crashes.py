@@ -39,7 +39,8 @@ class Client:
     """Pushes to `main`, and merges pull requests into another branch. Both start the pipeline."""
 
     def __init__(self, side: Sixfold, copy: WorkingCopy) -> None:
-        self._side, self.copy = side, copy
+        self._side = side
+        self.copy = copy
         self.accepted: dict[str, str] = {}
         """The branch of each commit whose push or merge the server has confirmed."""
         self.stopping = False
@@ -104,13 +105,15 @@ async def _wait_for_executions(system: System, clients: Sequence[Client]) -> lis
     async with open_bus(data_dir=system.data_dir) as bus, contextlib.AsyncExitStack() as stack:
         process = Process(name="bench", data_dir=system.data_dir, registry=load_catalog().registry, bus=bus)
         stack.push_async_callback(process.resources.close)
-        ended, deadline_s = -1, 0.0
+        ended = -1
+        deadline_s = 0.0
         while True:
             history = await client.read_history(process)
             executions = [execution for user in clients for execution in history.executions(user.copy.repository)]
             finished = [execution for execution in executions if execution.status != "InProgress"]
             if len(finished) > ended:
-                ended, deadline_s = len(finished), time.monotonic() + PROGRESS_TIMEOUT_S
+                ended = len(finished)
+                deadline_s = time.monotonic() + PROGRESS_TIMEOUT_S
             complete = len(finished) == len(executions) and expected_commits <= {
                 execution.origin.commit for execution in finished if execution.origin
             }
@@ -122,7 +125,8 @@ async def _wait_for_executions(system: System, clients: Sequence[Client]) -> lis
 async def _check_repository(system: System, user: Client) -> tuple[int, bool]:
     """Returns how many accepted commits are not on their branches, and whether `git fsck` finds a fault."""
     directory = system.data_dir / "git" / f"{user.copy.repository}.git"
-    lost, broken = 0, False
+    lost = 0
+    broken = False
     for branch in set(user.accepted.values()):
         listed = await run("git", "rev-list", "--ignore-missing", f"refs/heads/{branch}", "--", cwd=directory)
         lost += sum(on == branch and commit not in listed for commit, on in user.accepted.items())
@@ -136,7 +140,10 @@ async def _check_repository(system: System, user: Client) -> tuple[int, bool]:
 
 async def measure(side: Sixfold, kills: int, seed: int) -> dict[str, float]:
     """Kills the gateway or the functions `kills` times, each time after both run again."""
-    rng, system, signals, clients = random.Random(seed), side.system, Signals(), list[Client]()
+    rng = random.Random(seed)
+    system = side.system
+    signals = Signals()
+    clients = list[Client]()
     async with signals.listening():
         async with asyncio.TaskGroup() as group:
             for index in range(CLIENTS):

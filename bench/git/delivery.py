@@ -35,7 +35,8 @@ class Team:
     """A working copy whose pushes are deployed to one agent."""
 
     def __init__(self, side: Sixfold, copy: WorkingCopy) -> None:
-        self._side, self._copy = side, copy
+        self._side = side
+        self._copy = copy
         self.moments: dict[bytes, float] = {}
         """When the agent first logged each of `_ACTIONS` in this release."""
 
@@ -51,7 +52,8 @@ class Team:
 
 @contextlib.asynccontextmanager
 async def _team(side: Sixfold, name: str) -> AsyncIterator[Team]:
-    system, copy = side.system, await create_working_copy(side, name)
+    system = side.system
+    copy = await create_working_copy(side, name)
     files = {"pipeline.yaml": _PIPELINE.format(name=name), "appspec.yml": _APPSPEC, "check.sh": "#!/bin/sh\ntrue\n"}
     await copy.commit(files)
     (copy.directory / "check.sh").chmod(0o755)
@@ -64,7 +66,8 @@ async def _team(side: Sixfold, name: str) -> AsyncIterator[Team]:
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,
     )
-    team, ready = Team(side, copy), asyncio.Event()
+    team = Team(side, copy)
+    ready = asyncio.Event()
 
     async def read() -> None:
         assert agent.stdout is not None
@@ -91,7 +94,8 @@ async def measure(side: Sixfold, seconds: float, pushes: int) -> dict[str, float
     async with contextlib.AsyncExitStack() as stack:
         teams = [await stack.enter_async_context(_team(side, f"team-{index}")) for index in range(TEAMS)]
         received_ms, started_ms = zip(*[await teams[index % TEAMS].release() for index in range(pushes)], strict=True)
-        start_s, count = time.monotonic(), 0
+        start_s = time.monotonic()
+        count = 0
 
         async def release(team: Team) -> None:
             nonlocal count

@@ -92,7 +92,9 @@ class Gitea:
     name = "gitea"
 
     def __init__(self, directory: Path, http: httpx.AsyncClient, token: str) -> None:
-        self.directory, self.token, self._http = directory / "clients", token, http
+        self.directory = directory / "clients"
+        self.token = token
+        self._http = http
         self.url = str(http.base_url).rstrip("/")
 
     async def _request(self, method: str, path: str, body: object = None) -> httpx.Response:
@@ -161,7 +163,8 @@ def _run_server(directory: Path, *command: str) -> Iterator[subprocess.Popen[byt
 @contextlib.asynccontextmanager
 async def running(directory: Path, *, jobs: int = 0) -> AsyncIterator[Gitea]:
     """Runs Gitea in a new directory, and a runner for `jobs` jobs at a time unless that is 0. Raises InstallError."""
-    program, port = await asyncio.to_thread(_install, GITEA, "gitea"), free_ports(1)[0]
+    program = await asyncio.to_thread(_install, GITEA, "gitea")
+    port = free_ports(1)[0]
     await asyncio.to_thread(directory.mkdir)
     (directory / "app.ini").write_text(_SETTINGS.format(port=port))
     gitea = (str(program), "--work-path", str(directory), "--config", str(directory / "app.ini"))

@@ -53,7 +53,9 @@ async def push(side: Side, *, helper: bool = False) -> Turns:
 
 async def clone(side: Side, commits: int) -> Turns:
     """Measures `git clone` of a history in which each commit replaces one of 500 files with random bytes."""
-    copy, rng, stream = await create_working_copy(side, "clone"), random.Random(1), bytearray()
+    copy = await create_working_copy(side, "clone")
+    rng = random.Random(1)
+    stream = bytearray()
     for index in range(commits):
         stream += b"commit refs/heads/main\ncommitter Ada <ada@example.org> %d +0000\ndata 6\nChange\n" % (
             10**9 + index
@@ -86,7 +88,8 @@ async def merge(side: Side) -> Turns:
 
 async def build_start(side: Side, signals: Signals) -> Turns:
     """Measures the time from the end of `git push` until the first command of the build runs."""
-    copy, rng = await create_working_copy(side, "start"), random.Random(1)
+    copy = await create_working_copy(side, "start")
+    rng = random.Random(1)
     for index in itertools.count():
         line = f"{side.name}-{index}"
         commit = await copy.commit(side.build_files(signals.command(line)))

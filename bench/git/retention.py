@@ -20,7 +20,9 @@ from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_functions.pipeline import client, model
 
-RETENTION, EARLY, LATE = 10, 20, 200
+RETENTION = 10
+EARLY = 20
+LATE = 200
 RATIO_MAX = 1.5
 EXECUTION_TIMEOUT_S = 120.0
 FILES = {

@@ -36,7 +36,8 @@ async def run(*command: str, cwd: Path, stdin: bytes = b"") -> str:
         "GIT_CONFIG_NOSYSTEM": "1",
         "GIT_TERMINAL_PROMPT": "0",
     }
-    pipe, environment = asyncio.subprocess.PIPE, {**base_environment, **_IDENTITY}
+    pipe = asyncio.subprocess.PIPE
+    environment = {**base_environment, **_IDENTITY}
     child = await asyncio.create_subprocess_exec(
         *command,
         cwd=cwd,
@@ -55,7 +56,8 @@ class WorkingCopy:
     """A directory with the remote `origin`."""
 
     def __init__(self, directory: Path, repository: str) -> None:
-        self.directory, self.repository = directory, repository
+        self.directory = directory
+        self.repository = repository
 
     async def git(self, *args: str, stdin: bytes = b"") -> str:
         """Returns what git prints. Raises SideError."""
@@ -114,7 +116,9 @@ class Sixfold:
     name = "sixfold"
 
     def __init__(self, system: System, http: httpx.AsyncClient) -> None:
-        self.system, self.directory, self._http = system, system.data_dir / "clients", http
+        self.system = system
+        self.directory = system.data_dir / "clients"
+        self._http = http
         self._token = (system.data_dir / "credentials" / "bootstrap.token").read_text().strip()
         self._host = f"127.0.0.1:{system.port}"
 

@@ -43,9 +43,11 @@ class Clients:
         job = self.job
         tasks = [asyncio.create_task(self._run_client()) for _ in range(job.clients)]
         await asyncio.wait(tasks, timeout=job.warm_s, return_when=asyncio.FIRST_EXCEPTION)
-        self._counting, start_s = True, time.perf_counter()
+        self._counting = True
+        start_s = time.perf_counter()
         await asyncio.wait(tasks, timeout=job.seconds, return_when=asyncio.FIRST_EXCEPTION)
-        self._counting, took_s = False, time.perf_counter() - start_s
+        self._counting = False
+        took_s = time.perf_counter() - start_s
         for task in tasks:
             task.cancel()
         for outcome in await asyncio.gather(*tasks, return_exceptions=True):
@@ -66,7 +68,8 @@ class Clients:
         """Until the server says that it closes the connection: moto's does after each response, and boto3 connects again."""
         head = b""
         while b"connection: close" not in head.lower():
-            request, start_s = self._signer.request(self._body), time.perf_counter()
+            request = self._signer.request(self._body)
+            start_s = time.perf_counter()
             writer.write(request)
             head = await reader.readuntil(b"\r\n\r\n")
             length = int(head.lower().split(b"content-length:")[1].split(b"\r\n")[0])

@@ -53,7 +53,9 @@ async def ours() -> AsyncIterator[Job]:
 def _session(host: str, token: str) -> Job:
     """A user who assumes a role, which may use the key by its own policy."""
     admin = _clients(host, "bootstrap", token)
-    iam, sts, kms = admin("iam"), admin("sts"), admin("kms")
+    iam = admin("iam")
+    sts = admin("sts")
+    kms = admin("kms")
     name = f"bench-{secrets.token_hex(4)}"
     user = iam.create_user(UserName=name)["User"]["Arn"]
     assume = {"Effect": "Allow", "Principal": {"AWS": user}, "Action": "sts:AssumeRole"}

@@ -14,7 +14,9 @@ BLOCK = 2_000
 
 def main(seconds: float = 3.0) -> None:
     """Say how many a second, after half a second that does not count."""
-    key, version, plaintext = ciphertext.Key(os.urandom(32)), os.urandom(16), os.urandom(32)
+    key = ciphertext.Key(os.urandom(32))
+    version = os.urandom(16)
+    plaintext = os.urandom(32)
 
     def wrap(until: float) -> int:
         count = 0

@@ -47,7 +47,8 @@ PARTS = {
     "suites": suites.FAULTS,
 }
 """The keys of each part. `--only` accepts both, and patterns of keys."""
-KILLS, SWITCHOVERS = 120, 3
+KILLS = 120
+SWITCHOVERS = 3
 
 
 def select_keys(patterns: Sequence[str], bus: str) -> tuple[str, ...]:
@@ -68,7 +69,8 @@ def select_keys(patterns: Sequence[str], bus: str) -> tuple[str, ...]:
 
 async def measure(size: scale.Scale, bus: str, rounds: int | None) -> dict[str, float]:
     """Runs the parts that `size` selects, and prints each result. `rounds` replaces each part's number of rounds."""
-    all_results, turns = dict[str, float](), rounds or size.rounds
+    all_results = dict[str, float]()
+    turns = rounds or size.rounds
 
     def scaled(usual: int) -> int:
         return size.records(usual, multiple=1)
@@ -105,7 +107,8 @@ def main() -> int:
     )
     parser.add_argument("--bus", choices=["embedded", "kafka"], default="embedded")
     parser.add_argument("--rounds", type=int, help="of each part")
-    arguments, size = parser.parse_args(), scale.from_environment()
+    arguments = parser.parse_args()
+    size = scale.from_environment()
     try:
         keys = select_keys(arguments.only.split(",") if arguments.only else size.only, arguments.bus)
     except ValueError as error:

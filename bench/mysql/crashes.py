@@ -28,8 +28,13 @@ from bench.runtime.sides import SideError
 from sixfold.supervisor import control
 
 CLIENTS = 32
-MARIADB, SERVER, SUPERVISOR = "primary's mariadbd", "primary's process", "supervisor"
-REPLICA_MARIADB, REPLICA_SERVER, ZONE, NODE = "replica's mariadbd", "replica's process", "zone", "node"
+MARIADB = "primary's mariadbd"
+SERVER = "primary's process"
+SUPERVISOR = "supervisor"
+REPLICA_MARIADB = "replica's mariadbd"
+REPLICA_SERVER = "replica's process"
+ZONE = "zone"
+NODE = "node"
 HUNG_MARIADB = "primary's mariadbd hangs"
 RANDOM_DDL = "after DDL with random values"
 """Not a victim: just before the kill, the replica gets other rows than the primary."""
@@ -70,7 +75,9 @@ class Clients:
         self.migrations = migrations.Migrations()
         self.hurrying = threading.Event()
         """While it is set, they do not pause."""
-        self._login, self._rng, self._count = login, rng, count
+        self._login = login
+        self._rng = rng
+        self._count = count
         self._numbers = itertools.count()
         self._commits = queue.SimpleQueue[tuple[float, float]]()
         """When each acknowledged transfer started and ended."""
@@ -109,7 +116,8 @@ class Clients:
     def _transfer(self, cursor: Cursor) -> None:
         """Writes values that it has computed from what it read, so that an update can be lost."""
         self.hurrying.wait(PAUSE_S)
-        started_at_s, cents = time.monotonic(), self._rng.randint(-99, 99)
+        started_at_s = time.monotonic()
+        cents = self._rng.randint(-99, 99)
         cursor.execute("BEGIN")
         cursor.execute("SELECT * FROM accounts WHERE id IN (%s, %s) FOR UPDATE", self._rng.sample(range(ACCOUNTS), 2))
         source, target = read = [Account(*row) for row in cursor.fetchall()]
@@ -167,8 +175,10 @@ async def _crash(database: Database, clients: Clients, victims: Sequence[str], r
 
     If the database may commit without the killed processes, they stay away until it has.
     """
-    system, (primary, replica) = database.system, await database.ready()
-    status, (zone, other_zone) = await control.send_request(system.data_dir, "status"), rng.sample("abc", 2)
+    system = database.system
+    (primary, replica) = await database.ready()
+    status = await control.send_request(system.data_dir, "status")
+    (zone, other_zone) = rng.sample("abc", 2)
     prefixes = {
         SERVER: f"mysql.server.{database.name}.{primary.server}",
         REPLICA_SERVER: f"mysql.server.{database.name}.{replica.server}",
@@ -235,7 +245,8 @@ async def read_tables(database: Database) -> list[Tables]:
 
 async def measure(database: Database, kills: int, seed: int) -> dict[str, float]:
     """Runs `kills` rounds. Each starts when the database has a primary and a verified replica again."""
-    rng, outages = random.Random(seed), defaultdict[Sequence[str], list[Outage]](list)
+    rng = random.Random(seed)
+    outages = defaultdict[Sequence[str], list[Outage]](list)
     clients = Clients(database.login, random.Random(seed))
     plan = [victims for _ in range(0, kills, len(ROUNDS)) for victims in rng.sample(ROUNDS, len(ROUNDS))]
     await database.login.run(*TABLES)
@@ -245,7 +256,8 @@ async def measure(database: Database, kills: int, seed: int) -> dict[str, float]
             label = ", ".join(victims) + (" (DDL has just computed values)" if outage.has_computed else "")
             count = len(clients.history.acknowledged)
             print(f"  {number}: {label}: next commit after {outage.pause_s:.2f} s; {count:,} so far", flush=True)
-    client_history, servers = clients.history, await read_tables(database)
+    client_history = clients.history
+    servers = await read_tables(database)
     with database.login.connect() as connection:
         clients.migrations.check(connection.cursor())
     results = {

@@ -107,12 +107,14 @@ class Database:
 
         Returns their reports. A replica that is not verified may be about to be re-created.
         """
-        started_at_ms, reports = time.time() * 1000, dict[str, DatabaseServerReported]()
+        started_at_ms = time.time() * 1000
+        reports = dict[str, DatabaseServerReported]()
         async with self._open_process() as process:
             while time.time() * 1000 - started_at_ms < WAIT_S * 1000:
                 reports = await topics.load_last_reports(process, self.name)
                 roles = {report.role: report for report in reports.values() if report.at_ms >= started_at_ms}
-                primary, replica = roles.get(election.PRIMARY), roles.get(election.REPLICA)
+                primary = roles.get(election.PRIMARY)
+                replica = roles.get(election.REPLICA)
                 if (
                     primary
                     and replica

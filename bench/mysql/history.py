@@ -69,7 +69,8 @@ def judge(history: History, servers: Sequence[Tables]) -> dict[str, float]:
         )
     )
     last = {number: Account(number, 0, CENTS) for number in range(ACCOUNTS)}
-    states, readers = set(last.values()), Counter((number, version) for number, version, _ in changes)
+    states = set(last.values())
+    readers = Counter((number, version) for number, version, _ in changes)
     for number, _, cents in changes:
         last[number] = Account(number, last[number].version + 1, last[number].cents + cents)
         states.add(last[number])

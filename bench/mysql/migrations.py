@@ -22,7 +22,8 @@ REINDEX = (
     "RENAME TABLE prices TO old_prices, next_prices TO prices, old_prices TO next_prices",
 )
 """Fills a table and swaps it in, as a shop's indexer does."""
-DETERMINISTIC, RANDOM = "BIGINT DEFAULT (id * {number})", "CHAR(36) DEFAULT UUID()"
+DETERMINISTIC = "BIGINT DEFAULT (id * {number})"
+RANDOM = "CHAR(36) DEFAULT UUID()"
 """Definitions of new columns. With the second, a replica computes other values than the primary."""
 COLUMNS = 20
 """Each column is checked until this number of later ones exists."""

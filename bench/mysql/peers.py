@@ -51,8 +51,10 @@ async def run(*command: str, environment: Mapping[str, str]) -> str:
 @contextlib.asynccontextmanager
 async def plain(directory: Path, *options: str, environment: Mapping[str, str] | None = None) -> AsyncIterator[Server]:
     """Runs a server with the empty schema `bench` in the new directory `directory`. Its login has all privileges."""
-    programs, login = engine.find_programs(), Login(free_port(), "root", _PASSWORD, SCHEMA)
-    mariadbd, init_file = Path(programs.path("mariadbd")), directory.with_suffix(".sql")
+    programs = engine.find_programs()
+    login = Login(free_port(), "root", _PASSWORD, SCHEMA)
+    mariadbd = Path(programs.path("mariadbd"))
+    init_file = directory.with_suffix(".sql")
     base_args = (
         "--no-defaults",
         f"--basedir={mariadbd.parents[1]}",

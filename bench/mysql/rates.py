@@ -202,7 +202,8 @@ async def _measure_lag(side: Side, seconds: int) -> tuple[float, float]:
     def probe() -> list[float]:
         lags_ms = []
         with side.proxy.connect() as primary, side.replicas[0].connect() as replica:
-            write, read = primary.cursor(), replica.cursor()
+            write = primary.cursor()
+            read = replica.cursor()
             write.execute("CREATE OR REPLACE TABLE probes (id SERIAL)")
             while not load.done():
                 write.execute("INSERT INTO probes VALUES ()")

@@ -35,7 +35,8 @@ async def _fill(login: databases.Login, megabytes: int) -> None:
 
 async def _time_creation(source: databases.Database, verb: str, state: object, *args: str) -> float:
     """Returns the seconds of `sixfold mysql VERB`. Raises SideError unless the new database has `state`."""
-    port, started_at_s = str(databases.free_port()), time.monotonic()
+    port = str(databases.free_port())
+    started_at_s = time.monotonic()
     access = await source.system.run("mysql", verb, "made", "--from", source.name, "--port", port, *args)
     duration_s = time.monotonic() - started_at_s
     if (actual := await databases.parse_login(access).run(_STATE)) != state:
@@ -50,12 +51,14 @@ async def measure(megabytes: int = MEGABYTES, rounds: int = ROUNDS, bus: str = "
     """Returns the medians of `rounds` clones and restores of a database with `megabytes` of rows."""
     in_log = math.ceil(megabytes * LOG_SHARE)
     async with databases.running(bus, "source", "--replicas", "0") as source:
-        system, login = source.system, source.login
+        system = source.system
+        login = source.login
         await login.run("CREATE TABLE filler (id BIGINT AUTO_INCREMENT PRIMARY KEY, body VARBINARY(1000))")
         await _fill(login, megabytes - in_log)
         await system.run("mysql", "snapshot", source.name)
         await _fill(login, in_log)
-        state, second = await login.run(_STATE), math.ceil(time.time())
+        state = await login.run(_STATE)
+        second = math.ceil(time.time())
         clones_s = [await _time_creation(source, "clone", state) for _ in range(rounds)]
         await asyncio.sleep(second + 0.01 - time.time())
         await login.run("DROP TABLE filler")

@@ -125,7 +125,8 @@ async def describe(database: Database) -> Side:
     if database.broker_pid:
         members.append(Member("bus", database.broker_pid))
     for process in status["processes"]:
-        name, pid = process["name"], process.get("pid")
+        name = process["name"]
+        pid = process.get("pid")
         if name.startswith("mysql.storage."):
             members.append(Member("storage", pid, zone=name.rpartition(".")[2][0]))
         elif name.startswith("mysql.endpoint."):
@@ -152,7 +153,8 @@ def _find_server(directory: Path, part: str, parent_part: str, zone: str) -> tup
 
 @contextlib.asynccontextmanager
 async def _haproxy(directory: Path, login: Login, environment: Mapping[str, str]) -> AsyncIterator[peers.Server]:
-    programs, proxied = await asyncio.to_thread(debian.find, "haproxy", ["haproxy"]), login.at(free_port())
+    programs = await asyncio.to_thread(debian.find, "haproxy", ["haproxy"])
+    proxied = login.at(free_port())
     configuration = directory / "haproxy.cfg"
     configuration.write_text(_HAPROXY.format(port=proxied.port, server_port=login.port))
     command = [programs.path("haproxy"), "-db", "-f", str(configuration)]
@@ -245,7 +247,8 @@ async def galera(directory: Path, environment: Mapping[str, str]) -> AsyncIterat
         "--wsrep-auto-increment-control=OFF",  # sysbench expects ids without gaps
     )
     async with contextlib.AsyncExitStack() as stack:
-        nodes, expected = list[peers.Server](), dict[Login, Mapping[str, str]]()
+        nodes = list[peers.Server]()
+        expected = dict[Login, Mapping[str, str]]()
         for zone, port in ports.items():
             settings = {"innodb_flush_log_at_trx_commit": "2" if nodes else "1"}
             seed = f"127.0.0.1:{ports['a']}" if nodes else ""

@@ -102,7 +102,8 @@ def _pytest(source: Path, report: Path, *args: str) -> Outcomes:
 def _compare(name: str, ours: Outcomes, plain: Outcomes) -> dict[str, float]:
     differences = rejected = 0
     for test in sorted(ours.keys() | plain.keys()):
-        own, other = ours.get(test, "absent"), plain.get(test, "absent")
+        own = ours.get(test, "absent")
+        other = plain.get(test, "absent")
         if own.partition(":")[0] != other.partition(":")[0]:
             rejected += OTHER_ENGINE in own
             differences += OTHER_ENGINE not in own
@@ -117,7 +118,8 @@ def _compare(name: str, ours: Outcomes, plain: Outcomes) -> dict[str, float]:
 
 async def measure(database: Database, plain: Login, tests: Sequence[str] = TESTS) -> dict[str, float]:
     """Runs all three on the database `test`, as its user `admin`, and on `plain`. Prints each difference."""
-    servers, directory = await database.ready(), database.system.data_dir
+    servers = await database.ready()
+    directory = database.system.data_dir
     logins = database.login, plain
     for login in logins:
         await login.run(*(f"CREATE DATABASE IF NOT EXISTS {schema}" for schema in SCHEMAS))

@@ -74,7 +74,8 @@ async def _switch_over(database: Database, number: int) -> dict[str, float]:
     try:
         lag_s = await _create_lag(database)
         await writer.wait_for_commits()
-        first, started_s = len(writer.commits_s) - 1, time.monotonic()
+        first = len(writer.commits_s) - 1
+        started_s = time.monotonic()
         await database.system.run("mysql", "promote", database.name)
         command_s = time.monotonic() - started_s
         await writer.wait_for_commits()

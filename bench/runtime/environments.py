@@ -41,7 +41,8 @@ def ensure_python(peer: str, pinned: Mapping[str, tuple[str, ...]] = PINNED) -> 
     """
     pins = "\n".join((sys.version, *pinned[peer]))
     home = directory() / f"{peer}-{hashlib.sha256(pins.encode()).hexdigest()[:12]}"
-    python, complete = home / "bin" / "python", home / "complete"
+    python = home / "bin" / "python"
+    complete = home / "complete"
     if complete.exists():
         return str(python)
     directory().mkdir(parents=True, exist_ok=True)

@@ -21,7 +21,8 @@ RESULTS = ("eos_per_s", "eos_p50_ms", "eos_duplicates")
 RECORDS = 240_000
 PACED = 10_000
 """Events of the latency's measurement, 1,000 a second."""
-TICK_S, TICK = 0.02, 20
+TICK_S = 0.02
+TICK = 20
 KILLS = 10
 KILLED_RECORDS = 120_000
 KILLED_AFTER = (500, 6_000)
@@ -57,7 +58,8 @@ async def _rate(lab: Lab, topic: str, count: int) -> float:
 
 async def _p50_ms(lab: Lab) -> float:
     """At 1,000 events a second, as a reader of committed records sees it, once one event of each partition got through."""
-    topic, count = lab.name("paced"), lab.scale.records(PACED, TICK)
+    topic = lab.name("paced")
+    count = lab.scale.records(PACED, TICK)
     await load.fill(lab.bus, topic, range(load.PARTITIONS))
     work = await _job(lab, topic, load.PARTITIONS + count)
     latencies: list[float] = []

@@ -79,10 +79,8 @@ async def functions(lab: Lab) -> Outcome:
 
 async def _functions_run(lab: Lab, function_count: int) -> sides.Run:
     """All functions run and have had a record of each partition before what is measured appears."""
-    topic, per_function = (
-        lab.name("functions"),
-        load.PARTITIONS + lab.scale.records(FUNCTION_RECORDS // function_count, 12),
-    )
+    topic = lab.name("functions")
+    per_function = load.PARTITIONS + lab.scale.records(FUNCTION_RECORDS // function_count, 12)
     await load.fill(lab.bus, topic, range(load.PARTITIONS))
     work = sides.job(
         lab,
@@ -137,7 +135,8 @@ class _Table:
 
     async def run(self) -> sides.Run:
         """Over events that are new to the function; reading the table back is not part of it."""
-        first, count = self._handled, self._lab.scale.records(TABLE_RECORDS)
+        first = self._handled
+        count = self._lab.scale.records(TABLE_RECORDS)
         await load.fill(self._lab.bus, self._topic, range(first, first + count), keys=self._keys, create=False)
         work = sides.job(self._lab, self._topic, count, mode="table", group=self._group)
         run = await sides.run(self._lab, "ours", work, first=first)

@@ -65,7 +65,9 @@ def read_job() -> Job:
 def decoder(job: Job) -> Callable[[bytes], dict[str, Any]]:
     """What turns a record's value into the event's fields. It raises ValueError for a value of another schema."""
     assert job.schema is not None
-    parsed, prefix, read = fastavro.parse_schema(dict(job.schema)), PREFIX.pack(0, job.schema_id), io.BytesIO
+    parsed = fastavro.parse_schema(dict(job.schema))
+    prefix = PREFIX.pack(0, job.schema_id)
+    read = io.BytesIO
     schemaless_reader = fastavro.schemaless_reader
 
     def decode(value: bytes) -> dict[str, Any]:

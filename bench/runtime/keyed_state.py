@@ -39,7 +39,8 @@ async def keyed_state(lab: Lab) -> Outcome:
 
 async def _fill(lab: Lab, default_count: int) -> Job:
     """Creates a topic, and returns a job for it. A function with tables needs the partitions of Kafka's partitioner."""
-    topic, count = lab.name("readings"), lab.scale.records(default_count)
+    topic = lab.name("readings")
+    count = lab.scale.records(default_count)
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS)])
     load.set_topics(topic)
     publisher = Publisher(lab.bus, source="/bench")

@@ -118,7 +118,8 @@ def records(
     new_records = []
     for number in numbers:
         if plain_json:
-            event, partition = reading(number, keys), number % keys % partitions
+            event = reading(number, keys)
+            partition = number % keys % partitions
             text = msgspec.json.encode(event)
             new_records.append(NewRecord(topic=topic, value=text, key=event.sensor.encode(), partition=partition))
             continue

@@ -62,7 +62,9 @@ async def soak(lab: Lab) -> Outcome:
 async def _work(lab: Lab, topic: str, group: str) -> int:
     """Keep the function busy for the time that the scale gives; how many records it handled."""
     batch = load.records(topic, range(FEED))
-    start_s, published, handled = time.monotonic(), 0, 0
+    start_s = time.monotonic()
+    published = 0
+    handled = 0
     while time.monotonic() - start_s < lab.scale.work_s:
         handled = sum((await lab.bus.committed(group)).values())
         if published - handled < LAG_MAX:

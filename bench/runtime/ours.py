@@ -99,7 +99,9 @@ def cpu(job: Job) -> Sequence[AnyFunction]:
 
     Several processes share the work, so none knows which record is the last; the first `warm` numbers are not measured.
     """
-    first_s, handled, numbers = 0.0, 0, 0
+    first_s = 0.0
+    handled = 0
+    numbers = 0
 
     @function(on=Reading, name=job.group)
     def handler(event: Reading, ctx: Context) -> None:

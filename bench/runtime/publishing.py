@@ -31,7 +31,8 @@ async def publishing(lab: Lab) -> Outcome:
 
 @log_work("published")
 async def _rate(lab: Lab, side: str, mode: str) -> float:
-    topic, count = lab.name("published"), lab.scale.records(RECORDS)
+    topic = lab.name("published")
+    count = lab.scale.records(RECORDS)
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS)])
     settings = KafkaSettings()
     work = job(lab, topic, count, mode=mode, batch_bytes=settings.batch_bytes)

@@ -44,7 +44,8 @@ class Tally:
         if self.handled == self._warm:
             self._first_s = time.monotonic()
             self._first_cpu_s = time.process_time()
-            self._pieces, self._pieces_s = 0, 0.0
+            self._pieces = 0
+            self._pieces_s = 0.0
             self._do_piece()
         elif self.handled % self._every == 0:
             self._do_piece()

@@ -50,7 +50,8 @@ class _Follower:
 
 
 async def _rate(lab: Lab, processes: int) -> float:
-    topic, count = lab.name("cpu"), lab.scale.records(RECORDS, load.PARTITIONS)
+    topic = lab.name("cpu")
+    count = lab.scale.records(RECORDS, load.PARTITIONS)
     await lab.bus.create_topics([TopicSpec(name=topic, partitions=load.PARTITIONS)])
     work = job(lab, topic, count, mode="cpu", warm=WARM)
     async with contextlib.AsyncExitStack() as stack:

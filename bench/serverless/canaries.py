@@ -30,7 +30,8 @@ from sixfold_functions.serverless.model import Release, ReleaseState
 VIOLATIONS = ("bad_promoted", "good_rolled_back", "ran_twice_at_once", "calls_cancelled")
 ON_KAFKA = "canaries_on_kafka"
 DEFECTS = ("raises", "raises with a long backoff", "hangs", "exits", "is ten times slower", "gets no events")
-CALL_S, LONG_CALL_S = 1.0, 30.0
+CALL_S = 1.0
+LONG_CALL_S = 30.0
 PARTITIONS = 6
 CANARY = "10s"
 TIMEOUT_S = 1200.0
@@ -105,9 +106,11 @@ class _Run:
 
     async def _wait_until(self, condition: Callable[[int, int], object]) -> None:
         """`condition` gets the number of committed jobs, and that of waiting ones."""
-        bus, name = self._process.require_bus(), self._application.name
+        bus = self._process.require_bus()
+        name = self._application.name
         while True:
-            committed, lags = await bus.committed(name), await bus.lag(name, [self._topic])
+            committed = await bus.committed(name)
+            lags = await bus.lag(name, [self._topic])
             if condition(sum(committed.values()), sum(lags.values())):
                 return
             await asyncio.sleep(0.5)

@@ -41,15 +41,21 @@ from sixfold_functions.serverless.model import Release, ReleaseState
 VIOLATIONS = ("lost", "out_of_order", "wrong_totals", "dead_letters_left")
 RESULTS = (*VIOLATIONS, "longest_pause_s")
 ON_KAFKA = "releases_on_kafka"
-RELEASES, ROLLBACKS = 20, 5
+RELEASES = 20
+ROLLBACKS = 5
 FUNCTION_NAMES = ("clean", "strict")
 TARGETS = ("worker", "fork server", "serverless.host", "functions")
-EVENTS_PER_S, EVENTS_PER_CALL, ACCOUNTS, POISON_RATE = 300, 6, 120, 0.01
-CANARY_S, BROKEN_CANARY_S = 2, 60
+EVENTS_PER_S = 300
+EVENTS_PER_CALL = 6
+ACCOUNTS = 120
+POISON_RATE = 0.01
+CANARY_S = 2
+BROKEN_CANARY_S = 60
 """A broken version is rolled back long before the end of its canary."""
 SHIFT_S = 1.0
 """About how long a shift or a rollback takes. A kill comes between the checks and the expected end of its release."""
-STEP_TIMEOUT_S, DRAIN_TIMEOUT_S = 240.0, 60.0
+STEP_TIMEOUT_S = 240.0
+DRAIN_TIMEOUT_S = 60.0
 
 
 class Step(NamedTuple):
@@ -134,7 +140,8 @@ class _Run:
         await asyncio.sleep(step.kill_delay_s)
         while True:
             with contextlib.suppress(IndexError, KeyError, FileNotFoundError, ProcessLookupError):  # it has just ended
-                pid, killed_s = await self._find_pid(step.target), time.time()
+                pid = await self._find_pid(step.target)
+                killed_s = time.time()
                 os.kill(pid, signal.SIGKILL)
                 return killed_s
             await asyncio.sleep(0.05)
@@ -149,7 +156,8 @@ class _Run:
 
     async def _wait_for_recovery(self) -> None:
         """Waits until all processes run, and the functions have handled the events that exist now."""
-        bus, topic = self._process.require_bus(), Entry.__event__.topic
+        bus = self._process.require_bus()
+        topic = Entry.__event__.topic
         while not set(TARGETS[2:]).issubset(await self._system.pids()):  # noqa: ASYNC110 (other processes)
             await asyncio.sleep(0.1)
         ends = await reader.end_offsets(bus, await reader.list_partitions(bus, topic))
@@ -195,7 +203,8 @@ async def start_system(directory: Path, bus_url: str) -> AsyncIterator[tuple[Sys
 
 async def run_releases(directory: Path, bus_url: str, steps: list[Step], seed: int) -> Outcome:
     """Runs `steps` in a new system in `directory`. Raises SideError if a broken version is released."""
-    project, stopping = directory / "ledger", asyncio.Event()
+    project = directory / "ledger"
+    stopping = asyncio.Event()
     project.mkdir()
     async with start_system(directory, bus_url) as (system, process):
         run = _Run(system, process, project, random.Random(seed))
@@ -223,7 +232,8 @@ async def _check(process: Process, run: _Run) -> Outcome:
     redriven_count = 0
     for name in FUNCTION_NAMES:
         expected = [entry for entry in run.entries if not (entry.is_poison and name == "strict")]
-        sequences, redriven = {entry.sequence for entry in expected}, set()
+        sequences = {entry.sequence for entry in expected}
+        redriven = set()
         async with DeadLetters(bus, create_placeholder(name, (), None)) as letters:
             async for listed in letters.iter_letters(handled=True):
                 entry = process.registry.decode(listed.letter.value, listed.letter.headers)

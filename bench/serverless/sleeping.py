@@ -111,7 +111,8 @@ async def time_start_s(process: Process, name: str, command: Collection[str] = (
         await bus.publish([NewRecord(f"{name}.asked", b"{}")])
         async with contextlib.AsyncExitStack() as stack:
             if command:
-                started_s, hidden = time.time(), asyncio.subprocess.DEVNULL
+                started_s = time.time()
+                hidden = asyncio.subprocess.DEVNULL
                 child = await asyncio.create_subprocess_exec(*command, stdout=hidden, stderr=hidden)
                 stack.push_async_callback(child.wait)
                 stack.callback(child.terminate)
@@ -122,7 +123,8 @@ async def time_start_s(process: Process, name: str, command: Collection[str] = (
 async def measure_cold_start(result: str, bus_url: str, size: Scale) -> Outcome:
     """Wakes a released function, and starts a copy of it with `sixfold run`, in turns."""
     released, by_hand = (f"{kind}-{uuid.uuid4().hex[:8]}" for kind in ("released", "by-hand"))
-    cold_s, new_process_s = [], []
+    cold_s = []
+    new_process_s = []
     with create_directory() as directory:
         async with running(bus_url, environment={autoscaler.IDLE_VARIABLE: "1"}) as system, connect(system) as process:
             for name in (released, by_hand):
@@ -159,7 +161,8 @@ async def measure_memory(size: Scale) -> Outcome:
     """
     environment = {autoscaler.IDLE_VARIABLE: "1", fork_server.IDLE_VARIABLE: "1"}
     applications = {"first": 1} | {f"app{number}": FUNCTIONS_PER_APPLICATION for number in range(APPLICATIONS)}
-    totals_mb, names = [], list[str]()
+    totals_mb = []
+    names = list[str]()
     with create_directory() as directory:
         async with running(environment=environment) as system, connect(system) as process:
             empty_mb = await read_memory_mb(system)

@@ -299,7 +299,8 @@ async def run_traffic(
 
 async def soak(cluster: Cluster, directory: Path, minutes: float, seed: int) -> tuple[dict[str, int], dict[str, int]]:
     """Returns what was done, and what went wrong."""
-    url, clock = f"kafka://{cluster.bootstrap}", clocks.SystemClock()
+    url = f"kafka://{cluster.bootstrap}"
+    clock = clocks.SystemClock()
     async with open_bus(url, data_dir=directory / "bench") as bus:
         await bus.create_topics(TOPICS)
         await run_command(directory, url, "topics", "apply")

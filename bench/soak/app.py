@@ -16,7 +16,9 @@ from sixfold import App, Batch, BatchContext, Context, Event, PermanentError, Te
 ORDERS, PAYMENTS = map(int, os.environ.get("SOAK_VERSIONS", "1,1").split(","))
 CALLS = os.environ.get("SOAK_CALLS", os.devnull)
 BLOCK_S = 30.0
-BAD, FLAKY, SLOW = 997, 101, 450
+BAD = 997
+FLAKY = 101
+SLOW = 450
 """One event in so many can never be handled, fails at first, or blocks its handler."""
 
 

@@ -166,7 +166,8 @@ class Cluster:
         )
 
     def _wait_for_replicas(self) -> None:
-        client, deadline_s = self._connect(), time.monotonic() + SYNC_TIMEOUT_S
+        client = self._connect()
+        deadline_s = time.monotonic() + SYNC_TIMEOUT_S
         while time.monotonic() < deadline_s:
             with contextlib.suppress(KafkaException):
                 metadata = client.list_topics(timeout=5)

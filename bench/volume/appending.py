@@ -63,11 +63,13 @@ async def fill(writer: VolumeWriter, target_bytes: int) -> None:
 
 async def measure(append: Append, clients: int, job: Job) -> None:
     """Say what one load did, once its rate is level."""
-    processes, syncs = {"writer": os.getpid(), **job.processes}, Path(job.syncs)
+    processes = {"writer": os.getpid(), **job.processes}
+    syncs = Path(job.syncs)
     process.tune_gc()  # as in every process that `sixfold run` starts
     async with Load(append, clients) as load:
         await rates.wait_until_steady(load.sample)
-        usage, first = meter.read(processes, syncs), await load.sample()
+        usage = meter.read(processes, syncs)
+        first = await load.sample()
         await asyncio.sleep(job.seconds)
         last = await load.sample()
         usage = meter.read(processes, syncs).since(usage)

@@ -41,7 +41,8 @@ async def replica_lag(lab: Lab, broker: int | None) -> Outcome:
         test_volume.nodes(),
     ):
         lag = await measure_lag(test_volume, per_s=PER_S, seconds=seconds)
-    outcome, lags = Outcome(), lag.lags_ms
+    outcome = Outcome()
+    lags = lag.lags_ms
     for name, value in zip(RESULTS, (percentile(lags, 0.5), percentile(lags, 0.99), max(lags)), strict=True):
         outcome.add(name, rounds.figure([value]))
     outcome.details["replica_lag"] = {

@@ -35,7 +35,9 @@ class Load:
         await asyncio.gather(*self._tasks)
 
     async def _client(self) -> None:
-        append, record_latency, clock = self._append, self.latencies_ms.append, time.perf_counter
+        append = self._append
+        record_latency = self.latencies_ms.append
+        clock = time.perf_counter
         while self._is_running:
             started_at = clock()
             lsn = await append()

@@ -85,7 +85,8 @@ async def server(directory: Path) -> AsyncIterator[Server]:
     """A server with nothing but its table. Raises PackageError, SideError."""
     programs = await asyncio.to_thread(debian_peers.programs, "mariadb")
     mariadbd = Path(programs.path("mariadbd"))
-    data_dir, user = directory / "mariadb", getpass.getuser()
+    data_dir = directory / "mariadb"
+    user = getpass.getuser()
     base_args = ["--no-defaults", f"--basedir={mariadbd.parents[1]}", f"--datadir={data_dir}", f"--user={user}"]
     install = [programs.path("mariadb-install-db"), *base_args, "--auth-root-authentication-method=normal"]
     result = await asyncio.to_thread(

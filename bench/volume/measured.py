@@ -16,7 +16,8 @@ FILL_TIMEOUT_S = 900.0
 
 def to_figures(report: Mapping[str, Any]) -> dict[str, float]:
     """Of one load. Fsyncs are those of the node that needs most; CPU time is that of all."""
-    clients, count = report["clients"], report["appends"]
+    clients = report["clients"]
+    count = report["appends"]
     figures = {
         f"{clients}": report["per_s"],
         f"p50_ms_{clients}": report["p50_ms"],

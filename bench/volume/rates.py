@@ -36,7 +36,8 @@ async def wait_until_steady(sample: Sampler, sleep: Sleep = asyncio.sleep) -> No
         await sleep(WINDOW_S)
         points.append(await sample())
         if len(points) > 2:
-            before, now = per_s(*points[-3:-1]), per_s(*points[-2:])
+            before = per_s(*points[-3:-1])
+            now = per_s(*points[-2:])
             if now > 0 and abs(now - before) <= TOLERANCE * max(now, before):
                 return
 

@@ -57,7 +57,8 @@ async def measure_replacement(
     test_volume: Volume, cluster: LocalCluster, *, filled_bytes: int, per_s: int = PER_S
 ) -> tuple[float, list[float]]:
     """Seconds, and how long each append took meanwhile in milliseconds. Raises SideError where it takes too long."""
-    job, registry = test_volume.job(), load_catalog().registry
+    job = test_volume.job()
+    registry = load_catalog().registry
     async with open_writer(job) as writer, open_bus(job.url, data_dir=Path(job.data_dir)) as bus:
         await fill(writer, filled_bytes)
         async with VolumeClient(bus, registry=registry, volume=test_volume.name) as client:

@@ -78,7 +78,8 @@ class SimulatedVolume:
     def back_up(self) -> None:
         """Take what is durable, and merge."""
         acks = [node.acceptor.build_acknowledgement() for node in self.world.nodes.values()]
-        source, tail = max(acks, key=lambda ack: ack.commit_lsn), self.backup.read_tail()
+        source = max(acks, key=lambda ack: ack.commit_lsn)
+        tail = self.backup.read_tail()
         while tail.last_lsn < source.commit_lsn:
             stored = self.world.batches(source.node, tail.last_lsn + 1, source.commit_lsn)
             self.backup.add(tail.select_next_batches(stored, source.commit_lsn))

@@ -22,7 +22,8 @@ from sixfold_functions.volume.client import ConsistencyPoint, VolumeReplica
 
 async def main(job: Job) -> None:
     """Follow until the last record; then say where the times are, one of 8 bytes for each LSN."""
-    visible_at_ns, finished = array.array("q"), asyncio.Event()
+    visible_at_ns = array.array("q")
+    finished = asyncio.Event()
 
     def note(point: ConsistencyPoint) -> None:
         visible_at_ns.extend([time.monotonic_ns()] * len(point.records))

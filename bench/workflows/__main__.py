@@ -105,7 +105,8 @@ async def compare_steps(broker: Broker, size: Scale) -> Outcome:
 
 async def check_crashes(broker: Broker, size: Scale) -> Outcome:
     """Adds up the violations on both buses, with and without the cache of coroutines."""
-    outcome, reports = Outcome(), []
+    outcome = Outcome()
+    reports = []
     runs = max(round(CRASH_RUNS * size.share), 3 * len(crashes.KILLS))
     for bus, has_cache in itertools.product(("embedded", "kafka"), (True, False)):
         async with create_log(broker if bus == "kafka" else None) as place:
@@ -131,7 +132,8 @@ async def check_crashes(broker: Broker, size: Scale) -> Outcome:
 async def measure_sleeping(broker: Broker | None, size: Scale) -> Outcome:
     """Measures by how much all processes of `sixfold run` grow from one sleeping run to `SLEEPING_RUNS`."""
     name = "sleeping_100k_mb" if broker is None else "kafka_sleeping_100k_mb"
-    runs, processes_mb = size.records(SLEEPING_RUNS, 100), []
+    runs = size.records(SLEEPING_RUNS, 100)
+    processes_mb = []
     async with create_log(broker) as place, ours.run_workers("remind", place) as workers:
         for first, end in ((0, 1), (1, runs)):
             for batch in range(first, end, PUBLISH_BATCH):

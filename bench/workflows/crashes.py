@@ -45,7 +45,8 @@ class _Scenario:
     async def start_batch(self, run_ids: Sequence[str]) -> None:
         """Returns when the runs have called a random part of the steps before their approval."""
         await ours.publish(self._place, [app.Started(run_id=run_id) for run_id in run_ids])
-        calls_min, batch = self._rng.randint(1, 4 * len(run_ids)), set(run_ids)
+        calls_min = self._rng.randint(1, 4 * len(run_ids))
+        batch = set(run_ids)
         await eventually(
             lambda: sum(call.run_id in batch for call in checker.read_calls(self.calls_path)) >= calls_min,
             f"{calls_min} steps of the runs {run_ids[0]} to {run_ids[-1]} are called",
@@ -80,7 +81,8 @@ async def measure(
     A third of the runs get their signal right after the kill, a third after the next kill, and a third never.
     """
     run_ids = [str(number) for number in range(runs)]
-    scenario, in_flight = _Scenario(place, rng), []
+    scenario = _Scenario(place, rng)
+    in_flight = []
     variables = {app.CALLS_VARIABLE: str(scenario.calls_path), **(environment or {})}
     async with ours.run_workers("fulfil", place, WORKERS, variables) as workers:
         for index, target in enumerate(kills):

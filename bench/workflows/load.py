@@ -58,7 +58,8 @@ def read_cpu_s(pid: int) -> float:
 
 async def execute_all(execute: Execute, numbers: Iterable[int], concurrency: int) -> list[float]:
     """Returns the seconds that each run took. Raises ValueError if a result is wrong."""
-    remaining, durations_s = iter(numbers), []
+    remaining = iter(numbers)
+    durations_s = []
 
     async def work() -> None:
         for number in remaining:

@@ -93,7 +93,8 @@ async def publish(place: BusLocation, events: Sequence[Event]) -> None:
 async def read_results(place: BusLocation, runs: int) -> dict[str, list[list[str]]]:
     """Returns the receipts of all `Reported` events by run, when `runs` runs have one, or after `SILENCE_S`."""
     results: dict[str, list[list[str]]] = collections.defaultdict(list)
-    registry, topic = TypeRegistry([app.Reported]), app.Reported.__event__.topic
+    registry = TypeRegistry([app.Reported])
+    topic = app.Reported.__event__.topic
     async with open_bus(place.url, data_dir=place.data_dir) as bus:
         spec = (await bus.topics([topic]))[topic]
         partitions = [TopicPartition(topic, number) for number in range(spec.partitions)]

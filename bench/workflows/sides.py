@@ -84,7 +84,8 @@ async def run_client(command: list[str], address: str, pids: dict[str, int], sca
 
 async def measure_dbos(threads: str, directory: Path, scale: Scale) -> Cost:
     """DBOS with plain functions in so many threads, or with `async` ones. PostgreSQL syncs each commit by default."""
-    programs, data = install_postgresql(), directory / "postgresql"
+    programs = install_postgresql()
+    data = directory / "postgresql"
     # PostgreSQL refuses to run as root. In a user namespace it has another id, and can still read root's cache.
     as_user = ["unshare", "--map-user=1", "--map-group=1"] if os.geteuid() == 0 else []
     initdb = [*as_user, str(programs / "initdb"), "--username=bench", "--auth=trust", "--no-sync", str(data)]
@@ -106,7 +107,8 @@ async def measure_dbos(threads: str, directory: Path, scale: Scale) -> Cost:
 
 async def measure_restate(tuning: dict[str, str], directory: Path, scale: Scale) -> Cost:
     """One Restate server, which syncs its log by default, and one process with the workflow."""
-    python, module = environments.ensure_python("restate", PINNED), "bench.workflows.peers.restate_app"
+    python = environments.ensure_python("restate", PINNED)
+    module = "bench.workflows.peers.restate_app"
     node, admin, ingress, service = free_ports(4)
     settings = {
         "RESTATE_BASE_DIR": str(directory / "restate"),

@@ -156,7 +156,8 @@ def get_options(hint: Any) -> Field:
     options = next(
         (metadata for metadata in getattr(hint, "__metadata__", ()) if isinstance(metadata, Field)), _NO_OPTIONS
     )
-    precision, scale = models.find_constraint(hint, "max_digits"), models.find_constraint(hint, "decimal_places")
+    precision = models.find_constraint(hint, "max_digits")
+    scale = models.find_constraint(hint, "decimal_places")
     if options.precision or precision is None or scale is None:
         return options
     return dataclasses.replace(options, precision=precision, scale=scale)
@@ -191,7 +192,8 @@ def _build_type(hint: Any, path: str, namespace: str, named_types: dict[Any, str
         return {"type": "bytes", "logicalType": "decimal", "precision": options.precision, "scale": options.scale}
     if hint in _PRIMITIVES:
         return _PRIMITIVES[hint]
-    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    args = typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         others = [arg for arg in args if arg is not types.NoneType]
         if len(others) == 1 and len(args) == 2:
@@ -315,7 +317,8 @@ def _get_part_hint(hint: Any, name: str = "") -> Any:
     For a list or tuple, the part is an item. For a dict, it is a value. For a Struct, it is the field `name`.
     """
     hint = _without_none(hint)
-    origin, args = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    args = typing.get_args(hint)
     if origin is typing.Annotated:
         return _get_part_hint(args[0], name)
     if origin in (list, tuple, dict):

@@ -99,7 +99,8 @@ def encode(event: Event | Tombstone, attributes: Attributes, schema_prefix: Sche
             format_module = protobuf_format if declaration.format == "protobuf" else json_format
             value = format_module.codec(type(event)).encode(event)
             if declaration.format == "cloudevents":
-                value, schema_prefix = _encode_structured(attributes, value), None
+                value = _encode_structured(attributes, value)
+                schema_prefix = None
             elif schema_prefix is not None:
                 value = schema_prefix.prefix + value
     except msgspec.ValidationError as error:

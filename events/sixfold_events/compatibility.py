@@ -293,7 +293,8 @@ def _check_class(directory: Path, cls: type[Event]) -> list[Problem]:
         except ValueError as error:
             return [Problem(declaration.type, path, f"not a readable schema: {error}; restore it from version control")]
     problems = []
-    generated, as_json = avro.build_schema(cls), declaration.format != "avro"
+    generated = avro.build_schema(cls)
+    as_json = declaration.format != "avro"
     if avro.to_declared_form(generated) != avro.to_declared_form(frozen[declaration.version]):
         problems.append(
             Problem(

@@ -183,10 +183,8 @@ def _has_aliases(hint: Any, visited: set[Any]) -> bool:
 
 def _resolve_aliases(value: Any, hint: Any) -> Any:
     """Returns the JSON `value` of type `hint` with former field names replaced by the current ones."""
-    origin, inner = (
-        typing.get_origin(hint),
-        [inner_hint for inner_hint in typing.get_args(hint) if inner_hint is not NoneType],
-    )
+    origin = typing.get_origin(hint)
+    inner = [inner_hint for inner_hint in typing.get_args(hint) if inner_hint is not NoneType]
     if origin is typing.Annotated or (origin in (typing.Union, UnionType) and len(inner) == 1):
         return _resolve_aliases(value, inner[0])
     if origin in (list, tuple) and isinstance(value, list):

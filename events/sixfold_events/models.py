@@ -223,7 +223,8 @@ class _Part(NamedTuple):
 
 def _walk(hint: Any) -> Iterator[_Part]:
     """Yields `hint` and all types within it."""
-    pending, visited = [_Part(hint)], set()
+    pending = [_Part(hint)]
+    visited = set()
     while pending:
         part = pending.pop()
         yield part
@@ -511,7 +512,8 @@ def check_unchanged(written: Any, read: Any, location: tuple[Any, ...] = ()) -> 
     """Raises msgspec.ValidationError unless `read`, which was decoded from `written`, has the same values."""
     steps: Iterable[Any]
     if has_fields(type(written)) and type(written) is type(read):
-        written, read = get_values(written), get_values(read)
+        written = get_values(written)
+        read = get_values(read)
     if isinstance(written, dict) and isinstance(read, dict) and written.keys() == read.keys():
         steps = written
     elif isinstance(written, list | tuple) and isinstance(read, list | tuple) and len(written) == len(read):
@@ -521,7 +523,8 @@ def check_unchanged(written: Any, read: Any, location: tuple[Any, ...] = ()) -> 
     else:
         raise msgspec.ValidationError(f"{_describe_change(written, read)} - at `${_format_path(location)}`")
     for step in steps:
-        value, read_value = written[step], read[step]
+        value = written[step]
+        read_value = read[step]
         if type(value) not in (str, int, float) or value != read_value:  # saves most calls
             check_unchanged(value, read_value, (*location, step))
 

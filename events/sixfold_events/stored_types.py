@@ -96,7 +96,8 @@ class _Inspector:
             self._scalars -= {bytes, decimal.Decimal, datetime.time, datetime.datetime}
 
     def visit(self, hint: Any, path: str) -> None:
-        origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+        origin = typing.get_origin(hint)
+        arguments = typing.get_args(hint)
         if origin is Annotated:
             if not all(isinstance(metadata, Field | str) for metadata in arguments[1:]):
                 raise EventDefinitionError(f"{path} has a constraint or a validator")

@@ -110,7 +110,8 @@ class TypeRegistry:
                     f"{identifier}, so a reader could confuse them; rename a field of the newer one"
                 )
         else:
-            self._schemas[identifier], self._origins[identifier] = schema, origin
+            self._schemas[identifier] = schema
+            self._origins[identifier] = origin
             self._guids = None
 
     def add_schema(self, identifier: avro.Identifier, schema: Schema) -> None:
@@ -242,7 +243,8 @@ class TypeRegistry:
 
         Returns None if that is the current schema of the event class `cls`. Raises UnknownSchemaError.
         """
-        source, unreadable = self._resolve_id(identifier), ""
+        source = self._resolve_id(identifier)
+        unreadable = ""
         if source is None:
             unreadable = self._add_frozen(cls)
             source = self._resolve_id(identifier)

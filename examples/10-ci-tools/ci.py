@@ -21,7 +21,9 @@ import boto3
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 
-REPOSITORY, PIPELINE, WEBHOOK = "shop", "release", "travis"
+REPOSITORY = "shop"
+PIPELINE = "release"
+WEBHOOK = "travis"
 POLL_S = 1.0
 session = boto3.Session()
 codepipeline = session.client("codepipeline")
@@ -31,7 +33,8 @@ def action_type(category: str, provider: str) -> dict[str, str]:
     return {"category": category, "owner": "Custom", "provider": provider, "version": "1"}
 
 
-JENKINS, TEAMCITY = action_type("Build", "Jenkins"), action_type("Test", "TeamCity")
+JENKINS = action_type("Build", "Jenkins")
+TEAMCITY = action_type("Test", "TeamCity")
 
 
 def setup() -> None:
@@ -66,7 +69,8 @@ class Job:
     """A job with its artifacts. Its credentials allow only these, and only while it runs."""
 
     def __init__(self, data: dict[str, Any]) -> None:
-        self.data, keys = data, data["artifactCredentials"]
+        self.data = data
+        keys = data["artifactCredentials"]
         self._s3 = session.client(
             "s3",
             aws_access_key_id=keys["accessKeyId"],
@@ -132,7 +136,8 @@ class Travis(BaseHTTPRequestHandler):
     """Checks each commit that `notify.py` tells it about."""
 
     def do_POST(self) -> None:
-        received, expected = self.headers.get("Authorization", ""), f"token {os.environ['TRAVIS_TOKEN']}"
+        received = self.headers.get("Authorization", "")
+        expected = f"token {os.environ['TRAVIS_TOKEN']}"
         if not hmac.compare_digest(received.encode(), expected.encode()):
             self.send_error(403)
             return

@@ -17,7 +17,9 @@ def create_api(now_s: Callable[[], float] = time.monotonic) -> FastAPI:
     shipments: dict[str, str] = {}
     reservations: dict[str, int] = {}
     payments: dict[str, int] = {}
-    tokens, refilled_s, rejected = float(RATE_PER_S), now_s(), 0
+    tokens = float(RATE_PER_S)
+    refilled_s = now_s()
+    rejected = 0
 
     @api.put("/reservations/{order_id}")
     async def reserve(order_id: str, pieces: Annotated[int, Body(embed=True)]) -> None:

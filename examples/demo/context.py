@@ -114,7 +114,8 @@ class Demo:
     @contextlib.asynccontextmanager
     async def subscribe(self, event_class: type[E]) -> AsyncIterator[AsyncIterator[E]]:
         """Yields an endless iterator over the topic of `event_class`, from its first event on."""
-        registry, topic = TypeRegistry([event_class]), event_class.__event__.topic
+        registry = TypeRegistry([event_class])
+        topic = event_class.__event__.topic
         async with open_bus(self.shell.bus_url, data_dir=self.shell.data_dir) as bus:
             topics = await bus.topics()
             partitions = [TopicPartition(topic, number) for number in range(topics[topic].partitions)]

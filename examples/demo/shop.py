@@ -28,7 +28,8 @@ class RevenueChanged(Event, key="product"):
 @function(on=[PriceSet, OrderPlaced], emits=RevenueChanged, tables=["prices", "revenue"])
 async def add_revenue(event: PriceSet | OrderPlaced, ctx: Context) -> None:
     """Store prices, and add each order to the revenue of its product."""
-    prices, revenue = ctx.table("prices"), ctx.table("revenue")
+    prices = ctx.table("prices")
+    revenue = ctx.table("revenue")
     if isinstance(event, PriceSet):
         prices.put(event.product, event.price_cents)
         return

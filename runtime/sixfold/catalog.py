@@ -301,7 +301,8 @@ def load_catalog(
 
     Raises UnknownNameError if a name is unknown, and MissingExtraError if a named capability's extra is not installed.
     """
-    own, names = Catalog((), functions, events), frozenset(only)
+    own = Catalog((), functions, events)
+    names = frozenset(only)
     if names and any(map(get_encrypted_fields, own.user_events)):
         names |= {capability.name for capability in discover() if capability.field_keys}
     catalog = _load_installed(names)

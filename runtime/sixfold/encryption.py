@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 E = TypeVar("E", bound=Event)
 VERSION = 1
-_NONCE_BYTES, _TAG_BYTES = 12, 16
+_NONCE_BYTES = 12
+_TAG_BYTES = 16
 
 
 class KeyRejectedError(errors.PermanentError):
@@ -149,7 +150,8 @@ class FieldEncryptor:
         if data[0] != VERSION or len(data) < start + _NONCE_BYTES + _TAG_BYTES:
             raise _tampered_error(cls, name, f"{len(data)} bytes that are not an encrypted field of version {VERSION}")
         key = await self._keys.get_decryption_key(data[3:start], field.context(cls))
-        nonce, text = data[start : start + _NONCE_BYTES], data[start + _NONCE_BYTES :]
+        nonce = data[start : start + _NONCE_BYTES]
+        text = data[start + _NONCE_BYTES :]
         cipher = _create_cipher(key)
         from cryptography.exceptions import InvalidTag
 

@@ -42,8 +42,12 @@ _OPEN_FILES_VARIABLE = "SIXFOLD_INHERITED_OPEN_FILES"
 """Set by Sixfold: the limit of open files before Sixfold raised it."""
 
 # From Linux's prctl.h, unistd.h, memfd.h and fs.h, and glibc's malloc.h.
-_PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 1, 4, 36, 37
-_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
+_PR_SET_PDEATHSIG = 1
+_PR_SET_DUMPABLE = 4
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_GET_CHILD_SUBREAPER = 37
+_SYS_PIDFD_SEND_SIGNAL = 424
+_SYS_PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
 _FICLONE = 0x40049409
 _M_ARENA_MAX = -8
@@ -51,7 +55,9 @@ _UCRED = struct.Struct("iII")
 """Process, user and group."""
 
 # From macOS's sys/un.h and sys/ucred.h.
-_SOL_LOCAL, _LOCAL_PEERPID, _XUCRED_VERSION = 0, 2, 0
+_SOL_LOCAL = 0
+_LOCAL_PEERPID = 2
+_XUCRED_VERSION = 0
 _XUCRED = struct.Struct("IIh16I")
 """Version, user, number of groups, and groups."""
 
@@ -550,12 +556,15 @@ def find_file_system_type(path: Path) -> str | None:
         lines = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     except OSError:
         return None
-    resolved, longest, kind = path.resolve(), "", None
+    resolved = path.resolve()
+    longest = ""
+    kind = None
     for line in lines:
         mount, _, file_system = line.partition(" - ")
         mount_point = mount.split(" ")[4]
         if resolved.is_relative_to(mount_point) and len(mount_point) >= len(longest):
-            longest, kind = mount_point, file_system.split(" ")[0]
+            longest = mount_point
+            kind = file_system.split(" ")[0]
     return kind
 
 

@@ -160,7 +160,8 @@ class Process:
 
     async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
-        work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(self.stopping.wait())
+        work_task = asyncio.ensure_future(work)
+        stop_task = asyncio.ensure_future(self.stopping.wait())
         try:
             await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
             return work_task.result() if work_task.done() else None
@@ -188,7 +189,8 @@ class _Views:
         key = (topic, state_type)
         if key not in self._views:
             state = state_type()
-            process, on_tombstone = self._process, getattr(state, "delete", None)
+            process = self._process
+            on_tombstone = getattr(state, "delete", None)
             bus = process.require_bus()
             reader = TopicView(
                 bus,

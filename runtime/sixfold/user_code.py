@@ -263,7 +263,8 @@ def _locate_file(path: Path) -> tuple[Path, str]:
     path = path.absolute()
     if not path.is_file():
         raise AppReferenceError(f"{path} does not exist")
-    name, directory = path.stem.replace("-", "_"), path.parent
+    name = path.stem.replace("-", "_")
+    directory = path.parent
     add_path(directory)
     is_in_package = re.search(rb"^\s*from\s+\.", path.read_bytes(), re.MULTILINE) is not None
     while is_in_package or (directory / "__init__.py").is_file():

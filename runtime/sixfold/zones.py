@@ -80,7 +80,8 @@ def read_secret() -> bytes:
     """
     path = Path(os.environ.get(SECRET_FILE, ""))
     try:
-        mode, content = stat.S_IMODE(path.stat().st_mode), path.read_bytes().strip()
+        mode = stat.S_IMODE(path.stat().st_mode)
+        content = path.read_bytes().strip()
     except OSError as error:
         raise errors.UsageError(
             f"{SECRET_FILE}: cannot read {path} ({error.strerror}); copy the home zone's file there"

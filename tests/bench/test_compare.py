@@ -48,7 +48,8 @@ def test_a_ratio_is_the_median_of_the_turns_and_is_judged_by_its_direction() -> 
 
 def test_processor_time_is_that_of_the_noted_operations_without_their_clients() -> None:
     """Rates and times are left out then; counts are compared as they are."""
-    new, old = run({"gdk_per_s": 9, "fsyncs": 2, "x_ms": 1}, cpu_s=2.0), run({"gdk_per_s": 1, "fsyncs": 1, "x_ms": 1})
+    new = run({"gdk_per_s": 9, "fsyncs": 2, "x_ms": 1}, cpu_s=2.0)
+    old = run({"gdk_per_s": 1, "fsyncs": 1, "x_ms": 1})
     assert ratios.cpu_us(old, "gdk_per_s") == pytest.approx(500)
     comparison = ratios.compare([(new, old)], by_cpu=True)
     assert comparison["gdk_per_s"] == pytest.approx(("cpu", "lower", 3, 3, 3, True, 1500, 500))

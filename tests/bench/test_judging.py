@@ -27,7 +27,8 @@ def test_a_side_that_skips_repeats_or_reorders_a_record_has_no_rate(wrong: dict[
 
 def test_records_of_one_key_that_overlap_or_change_places_are_noticed() -> None:
     """Both break the order that a keyed function promises."""
-    overlapping, swapped = tally.OrderedTally(9, 1), tally.OrderedTally(9, 1)
+    overlapping = tally.OrderedTally(9, 1)
+    swapped = tally.OrderedTally(9, 1)
     overlapping.begin("a", 0)
     overlapping.begin("a", 1)
     swapped.begin("a", 1)

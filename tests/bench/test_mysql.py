@@ -7,7 +7,8 @@ from bench.mysql import history
 from bench.mysql.__main__ import BARS, select_keys
 from bench.mysql.history import ACCOUNTS, CENTS, Account, History, Tables, Transfer
 
-FIRST, SECOND = Transfer(1, 0, 0, 1, 0, 10), Transfer(2, 1, 1, 2, 0, 5)
+FIRST = Transfer(1, 0, 0, 1, 0, 10)
+SECOND = Transfer(2, 1, 1, 2, 0, 5)
 STALE = SECOND._replace(source_version=0)
 """It read account 1 before `FIRST` changed it."""
 
@@ -19,7 +20,8 @@ def tables(transfers: list[Transfer], *changed: tuple[int, int]) -> Tables:
     return Tables(frozenset(accounts), frozenset(transfers))
 
 
-ONE, BOTH = tables([FIRST], (1, -10), (1, 10)), tables([FIRST, SECOND], (1, -10), (2, 5), (1, 5))
+ONE = tables([FIRST], (1, -10), (1, 10))
+BOTH = tables([FIRST, SECOND], (1, -10), (2, 5), (1, 5))
 IN_DOUBT = {FIRST, SECOND}, {FIRST}
 
 

@@ -128,7 +128,8 @@ class Account:
         if "assume" in step:
             self.assume(substitute(step["assume"], variables), step["as"], **parameters)
             return
-        service, region = step.get("service", case["service"]), step.get("region", REGION)
+        service = step.get("service", case["service"])
+        region = step.get("region", REGION)
         client = self.client(service, step.get("as", ""), region, "unvalidated" in step)
         if "error" in step:
             with pytest.raises((ClientError, ParamValidationError)) as raised:

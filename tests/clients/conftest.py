@@ -116,7 +116,8 @@ def run_client(cloud: Cloud) -> RunClient:
     """Run a program with the clients' environment alone: what it said in JSON, or as text with `text=True`."""
 
     def run(*command: str | Path, text: bool = False, code: int = 0, cwd: Path | None = None, **variables: str) -> Any:
-        args, environment = [str(part) for part in command], {**cloud.environment, **variables}
+        args = [str(part) for part in command]
+        environment = {**cloud.environment, **variables}
         completed = subprocess.run(
             args, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_S, cwd=cwd, env=environment
         )

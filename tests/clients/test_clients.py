@@ -90,9 +90,11 @@ def test_the_javascript_sdk_uses_keys(run_client: RunClient, node_modules: Path,
 @pytest.mark.slow
 def test_cosign_signs_by_a_key_that_it_makes(cloud: Cloud, guards: Path, run_client: RunClient, tmp_path: Path) -> None:
     """The signature holds for what was signed, by the key itself and by its public half alone."""
-    release, signature = tmp_path / "release", tmp_path / "signature"
+    release = tmp_path / "release"
+    signature = tmp_path / "signature"
     release.write_text("version 1")
-    key, public = "awskms:///alias/releases", tmp_path / "cosign.pub"
+    key = "awskms:///alias/releases"
+    public = tmp_path / "cosign.pub"
     local = ("--new-bundle-format=false", "--use-signing-config=false", "--tlog-upload=false")
     cosign = guards / "bin" / "cosign"
 
@@ -120,7 +122,8 @@ async def test_vault_unseals_itself_with_a_key(cloud: Cloud, guards: Path, key: 
         "AWS_ACCESS_KEY_ID": access_key["AccessKeyId"],
         "AWS_SECRET_ACCESS_KEY": access_key["SecretAccessKey"],
     }
-    port, settings = brokers.free_port(), tmp_path / "vault.hcl"
+    port = brokers.free_port()
+    settings = tmp_path / "vault.hcl"
     settings.write_text(
         f'seal "awskms" {{\n region = "{REGION}"\n kms_key_id = "{key}"\n endpoint = "{cloud.system.url}"\n}}\n'
         f'storage "file" {{ path = "{tmp_path / "data"}" }}\n'
@@ -247,7 +250,8 @@ def test_every_invalid_signature_of_wycheproof_is_rejected(token_vectors: Path) 
     for group in json.loads(token_vectors.read_text())["testGroups"]:
         algorithm = (group.get("public") or group["private"]).get("alg")
         for case in group["tests"]:
-            accepted, name = is_accepted(group, case["jws"]), f"{case['tcId']}, {algorithm}: {case['comment']}"
+            accepted = is_accepted(group, case["jws"])
+            name = f"{case['tcId']}, {algorithm}: {case['comment']}"
             if case["result"] == "invalid":
                 assert not accepted, name
                 rejected += 1

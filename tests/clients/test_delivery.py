@@ -36,7 +36,8 @@ async def push(git: Git, url: str, files: dict[str, str]) -> None:
 @pytest.mark.timeout(900)  # the first time on a machine, it installs OpenTofu
 def test_opentofu_applies_runs_and_destroys_a_pipeline(terraform: Path, delivery: Cloud, tmp_path: Path) -> None:
     """Its provider calls CloudWatch in CBOR, and builds the ARNs in the role's policy from its own region."""
-    system, directory = delivery.system, tmp_path / "terraform"
+    system = delivery.system
+    directory = tmp_path / "terraform"
     shutil.copytree(Path(__file__).parent / "terraform" / "delivery", directory)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
     environment |= aws_cli.operator_environment(system.url, system.data_dir)

@@ -37,7 +37,8 @@ async def send(system: System, method: str, path: str, token: str, body: object 
 
 async def fetch_page(system: System, page: str, token: str) -> Any:
     """The menu with the first version of a page; its HTTP status if it is rejected."""
-    headers, content = {"Authorization": f"Bearer {token}"}, dict[str, Any]()
+    headers = {"Authorization": f"Bearer {token}"}
+    content = dict[str, Any]()
     async with system.http() as http, http.stream("GET", f"/dashboard/api/pages/{page}", headers=headers) as response:
         lines = response.aiter_lines()
         while response.status_code == 200 and "page" not in content:

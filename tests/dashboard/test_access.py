@@ -193,9 +193,11 @@ async def test_no_policy_lets_a_role_read_events_logs_or_the_audit_trail(system:
 
 @pytest.mark.slow
 async def test_a_role_sees_only_what_its_policies_allow(system: System) -> None:
-    (visible, source), (hidden, _) = await pull_request(system, "shown"), await pull_request(system, "hidden")
+    (visible, source) = await pull_request(system, "shown")
+    (hidden, _) = await pull_request(system, "hidden")
     denied = {"Effect": "Deny", "Action": "*", "Resource": "arn:aws:codecommit:*:*:hidden"}
-    reader, unprivileged = await as_role(system, "reader", READING, denied), await as_role(system, "nobody", ["sts:*"])
+    reader = await as_role(system, "reader", READING, denied)
+    unprivileged = await as_role(system, "nobody", ["sts:*"])
     for page in ("overview", "repositories", "pull-requests"):
         text = str(await fetch_page(system, page, reader))
         assert ("shown" in text, "hidden" in text) == (True, False), page
@@ -257,7 +259,8 @@ async def test_a_file_that_cannot_be_shown_in_full_says_why(system: System, monk
 @pytest.mark.slow
 async def test_a_protected_branch_needs_an_approval_of_the_commit_that_was_seen(system: System) -> None:
     page, source = await pull_request(system, "protected")
-    operator, reviewer = sign_token(system), await as_role(system, "reviewer", ["codecommit:*"])
+    operator = sign_token(system)
+    reviewer = await as_role(system, "reviewer", ["codecommit:*"])
     merge = {"action": find_actions(await fetch_page(system, page, operator))["Merge"]}
     async with system.http(operator=True) as http:
         (
@@ -299,7 +302,8 @@ async def test_a_caller_has_a_limited_number_of_live_pages(system: System, monke
 
 @pytest.mark.slow
 async def test_a_pull_request_can_be_closed(system: System) -> None:
-    (page, _), operator = await pull_request(system, "unwanted"), sign_token(system)
+    (page, _) = await pull_request(system, "unwanted")
+    operator = sign_token(system)
     click = {"action": find_actions(await fetch_page(system, page, operator))["Close"]}
     (await send(system, "POST", f"pages/{page}", operator, click)).raise_for_status()
     closed = await fetch_page(system, page, operator)
@@ -319,8 +323,11 @@ async def test_a_caller_cannot_fill_the_disk_with_spent_tokens(system: System, m
 @pytest.mark.slow
 async def test_a_caller_waits_for_its_own_pages_only(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "BUILDS_OF_CALLER_MAX", 1)
-    greedy, other = await as_role(system, "greedy", ["sts:*"]), await as_role(system, "modest", ["sts:*"])
-    building, release, notices = list[str](), asyncio.Event(), panels._collect_notices
+    greedy = await as_role(system, "greedy", ["sts:*"])
+    other = await as_role(system, "modest", ["sts:*"])
+    building = list[str]()
+    release = asyncio.Event()
+    notices = panels._collect_notices
 
     async def blocked_notices(view: View, panel: Panel) -> Any:
         if panel is greeting and view.principal.name.startswith("greedy/"):

@@ -147,7 +147,8 @@ async def test_an_open_page_shows_new_events_as_text(visit: Visit) -> None:
 
 
 async def test_a_rejected_event_can_be_corrected_in_its_dialog(visit: Visit) -> None:
-    browser, field = visit.browser, "document.querySelector('dialog textarea')"
+    browser = visit.browser
+    field = "document.querySelector('dialog textarea')"
     await visit.task("Topics", "order.shipped", "Publish order.shipped", shows="Data, as JSON")
     await browser.run(f"{field}.value = {field}.value.replace('order_id', 'order')")
     await browser.run("document.querySelector('#confirm').click()")
@@ -171,7 +172,8 @@ FIND_HIDDEN_EDGES = """import("./pictures.js").then(({ graph }) => GRAPHS.flatMa
 
 async def test_no_edge_of_a_graph_with_loops_runs_behind_a_node(visit: Visit) -> None:
     await visit.task(shows="Functions and topics")
-    generator, graphs = random.Random(1), []
+    generator = random.Random(1)
+    graphs = []
     for count in (4, 6, 8, 12, 16):
         nodes = [{"link": {"text": "n" * generator.randrange(5, 30), "panel": "topics"}} for _ in range(count)]
         edges = generator.sample(list(itertools.permutations(range(count), 2)), count * 3 // 2)
@@ -213,7 +215,8 @@ RED_PIXEL = bytes.fromhex("474946383961 01000100800000 ff0000000000 2c0000000001
 
 
 async def test_a_repository_shows_its_documents_and_code_but_no_markup_from_them(visit: Visit) -> None:
-    scene, browser = visit.scene, visit.browser
+    scene = visit.scene
+    browser = visit.browser
     url = (await scene.sixfold("git", "create", "website"))["clone_url"]
     await visit.task("Repositories", "website", shows="git push sixfold HEAD:main")
     git = Git(scene.checkout.directory.with_name("website"), scene.tree.data_dir)
@@ -312,7 +315,8 @@ async def test_four_frequent_changes_take_three_clicks_and_a_pipeline_and_a_depl
     visit: Visit,
 ) -> None:
     """The stops need the deployments that the changes create."""
-    scene, browser = visit.scene, visit.browser
+    scene = visit.scene
+    browser = visit.browser
     (scene.tree.data_dir / shop.FIXED_MARKER).touch()
     await visit.frequent("Dead letters", ("Redrive", "120000"), shows="Sent 1 back to charge")
     await visit.task("Topics", "order.shipped", shows="o-2001")

@@ -29,7 +29,8 @@ RUNNING: list[tuple[str, dict[str, Any], dict[str, tuple[str, bool | None]]]] = 
 
 async def test_the_buttons_of_deployments_do_what_they_say(tmp_path: Path) -> None:
     async with run_kms(buses.BusLocation("embedded:", tmp_path), extra_capabilities=[capability]) as system:
-        operator, publisher = sign_token(system), Publisher(system.process.require_bus(), source="/test")
+        operator = sign_token(system)
+        publisher = Publisher(system.process.require_bus(), source="/test")
 
         async def publish_deployment(number: int, status: str, **fields: Any) -> str:
             usual = {"group_id": "old", "application": "web", "group": "live", "revision": "good", "creator": "user"}

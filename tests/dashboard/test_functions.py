@@ -40,7 +40,8 @@ async def count(record: Record, ctx: Context) -> None:
 async def test_its_events_rows_and_timers_are_shown_and_clicks_redrive_once(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, name = await create_topic(bus, names("visits")), names("count")
+    topic = await create_topic(bus, names("visits"))
+    name = names("count")
     function: AnyFunction = Function(
         name=name, handler=count, on=(), raw_topics=(topic,), tables=("visits",), emits=(shop.ReviewWanted,)
     )
@@ -104,9 +105,11 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
     location = buses.BusLocation("embedded:", tmp_path)
     async with run_kms(location) as system, buses.open_bus(location) as bus:
         await runner.create_topics(bus, [book, total])
-        registry, topology = TypeRegistry([Sold, Booked]), Topology([book, total])
+        registry = TypeRegistry([Sold, Booked])
+        topology = Topology([book, total])
         own = Process(name="total", data_dir=tmp_path, registry=registry, bus=bus, topology=topology)
-        publisher, token = Publisher(bus, source="/test"), sign_token(system)
+        publisher = Publisher(bus, source="/test")
+        token = sign_token(system)
 
         async def shows(page: str, text: str) -> bool:
             return text in str(await fetch_page(system, page, token))
@@ -121,11 +124,10 @@ async def test_open_windows_and_the_awaited_function_are_shown(tmp_path: Path, m
 
 
 async def test_an_old_snapshot_expires_while_the_bus_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    process, context = mock.MagicMock(), mock.Mock(**{"monitor.get_statuses": mock.AsyncMock(return_value=([], {}))})
-    inventory, readings = (
-        panels.Inventory(process),
-        [panels.SystemSnapshot({}, {}, {}), *[BusUnavailableError("down")] * 3],
-    )
+    process = mock.MagicMock()
+    context = mock.Mock(**{"monitor.get_statuses": mock.AsyncMock(return_value=([], {}))})
+    inventory = panels.Inventory(process)
+    readings = [panels.SystemSnapshot({}, {}, {}), *[BusUnavailableError("down")] * 3]
     monkeypatch.setattr(inventory, "_read", mock.AsyncMock(side_effect=readings))
     for now_s in (0, 40):
         process.clock.monotonic.return_value = now_s

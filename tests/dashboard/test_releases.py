@@ -108,7 +108,8 @@ async def test_a_reader_sees_an_application_by_its_tags_and_cannot_roll_it_back(
 
 
 async def test_the_button_of_a_canary_that_has_taken_over_does_nothing(system: System) -> None:
-    operator, entries = sign_token(system), await STORE.read(system.process)
+    operator = sign_token(system)
+    entries = await STORE.read(system.process)
     click = {"action": find_actions(await fetch_page(system, PAGE, operator))["Roll back"]}
     finished = replace(entries[RELEASES]["r-3"], state=ReleaseState.RELEASED, finished_at_ms=1)
     alias = changes.move_alias(entries, "shop", model.LIVE, 3)
@@ -118,7 +119,9 @@ async def test_the_button_of_a_canary_that_has_taken_over_does_nothing(system: S
 
 
 async def test_pages_show_dead_letters_and_commits_and_redrive_what_a_rollback_has_left(system: System) -> None:
-    operator, entries, bus = sign_token(system), await STORE.read(system.process), system.process.require_bus()
+    operator = sign_token(system)
+    entries = await STORE.read(system.process)
+    bus = system.process.require_bus()
     bad = entries[catalog.VERSIONS]["shop/3"]
     function = dead_letters.create_placeholder("charge", ("order.placed",), None)
     letters = [

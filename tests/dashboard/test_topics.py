@@ -34,7 +34,8 @@ async def test_a_valid_event_is_published_and_is_lag_of_its_partition(
     monkeypatch.setattr(records, "PARTITIONS_MAX", 1)
     monkeypatch.setattr(lag, "ROWS_MAX", 1)
     async with run_kms(buses.BusLocation("embedded:", tmp_path), [sort_parcel]) as system:
-        operator, topic_page = sign_token(system), "topics?name=dashboard.weighed"
+        operator = sign_token(system)
+        topic_page = "topics?name=dashboard.weighed"
 
         async def fetch_topic() -> Any:
             page = await fetch_page(system, topic_page, operator)

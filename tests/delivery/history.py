@@ -44,7 +44,9 @@ STEP_DEADLINE_S = 60.0
 
 def generate(seed: int, count: int) -> list[Step]:
     """Returns `count` steps after the first ones. They depend only on the seed."""
-    generator, model, steps = random.Random(seed), Model(), list(FIRST_STEPS)
+    generator = random.Random(seed)
+    model = Model()
+    steps = list(FIRST_STEPS)
     for step in steps:
         apply(model, step)
     while len(steps) < len(FIRST_STEPS) + count:
@@ -128,7 +130,8 @@ def apply(model: Model, step: Step) -> str:
 
 async def run(steps: Iterable[Step], directory: Path) -> None:
     """Runs the steps on a new system in `directory`. An error has the history up to its step as a note."""
-    model, lines = Model(), ["The history:"]
+    model = Model()
+    lines = ["The history:"]
     try:
         async with run_delivery(directory) as system:
             for number, step in enumerate(steps, 1):

@@ -275,7 +275,8 @@ class Model:
             self._start(ref, pull.commit)
 
     def _start(self, ref: str, commit: str, *, is_rollback: bool = False) -> None:
-        name, number = name_execution(ref, commit, self.executions), len(self.executions) + 1
+        name = name_execution(ref, commit, self.executions)
+        number = len(self.executions) + 1
         stage = "deploy" if is_rollback else "build"
         execution = Execution(name=name, number=number, ref=ref, commit=commit, is_rollback=is_rollback, stage=stage)
         self.executions[name] = execution

@@ -85,8 +85,11 @@ class System:
     """See `model.Model` for the steps. A rejected one raises ClientError or GitFailedError."""
 
     def __init__(self, directory: Path) -> None:
-        self.data_dir, self.gates, self._work = directory / "data", directory / "gates", directory / "work"
-        self._store, self._passphrase_file = directory / "store", directory / "passphrase"
+        self.data_dir = directory / "data"
+        self.gates = directory / "gates"
+        self._work = directory / "work"
+        self._store = directory / "store"
+        self._passphrase_file = directory / "passphrase"
         self._tree = ProcessTree(self.data_dir, only="backup,deploy,pipeline")
         self._shell = Shell(self.data_dir, self._tree.bus_url, self._work)
         self._git = Git(self._work, self.data_dir)
@@ -284,7 +287,8 @@ class System:
     def _describe_pull(self, number: str) -> dict[str, object]:
         pull = self._codecommit.get_pull_request(pullRequestId=number)["pullRequest"]
         [target] = pull["pullRequestTargets"]
-        ref, commit = f"pull/{number}", target["sourceCommit"]
+        ref = f"pull/{number}"
+        commit = target["sourceCommit"]
         state = "merged" if target["mergeMetadata"]["isMerged"] else pull["pullRequestStatus"].lower()
         description: dict[str, object] = {ref: (state, self._name_commit(commit))}
         if state == "open":
@@ -298,7 +302,8 @@ class System:
         runs = self._list_oldest_first("list_action_executions", "actionExecutionDetails")
         description: dict[str, object] = {}
         refs: dict[str, str] = {}
-        self._execution_ids, self._run_ids = {}, {}
+        self._execution_ids = {}
+        self._run_ids = {}
         for summary in summaries:
             execution_id = summary["pipelineExecutionId"]
             target_id = summary.get("rollbackMetadata", {}).get("rollbackTargetPipelineExecutionId")

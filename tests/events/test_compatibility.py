@@ -32,7 +32,8 @@ COLOURS = {"type": "enum", "name": "Colour", "symbols": ["RED", "GREEN"]}
 MORE_COLOURS = {**COLOURS, "symbols": ["RED", "GREEN", "BLUE"]}
 DECIMAL = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
 NANOS = {"type": "long", "logicalType": "local-timestamp-nanos"}
-IN_A, IN_B = record(A, namespace="a"), record(field("a", "string"), namespace="b")
+IN_A = record(A, namespace="a")
+IN_B = record(field("a", "string"), namespace="b")
 NODE = record(field("value", "long"), field("next", ["null", "Node"], default=None), name="Node", namespace="tree")
 
 
@@ -273,13 +274,16 @@ def test_symbols_show_in_a_diff_but_change_neither_the_encoding_nor_the_schema_i
     data = avro.codec(make_painted_class(Two)).encode(make_painted_class(Two)(colour=Two.BLUE))
     plain = fastavro.parse_schema(avro.build_schema(make_painted_class(str)))
     assert fastavro.schemaless_reader(io.BytesIO(data[5:]), plain, None) == {"colour": "dark blue"}
-    two, three = avro.build_schema(make_painted_class(Two)), avro.build_schema(make_painted_class(Three))
+    two = avro.build_schema(make_painted_class(Two))
+    three = avro.build_schema(make_painted_class(Three))
     assert not compatibility.explain_incompatibilities(two, three, logical=False)
     assert [(change.place, change.what) for change in compatibility.diff(two, three)] == [("colour", "symbols")]
 
 
 def test_an_unknown_symbol_is_replaced_by_missing_or_rejected() -> None:
-    newer, tolerant, strict = make_painted_class(ThreeOrOther), make_painted_class(TwoOrOther), make_painted_class(Two)
+    newer = make_painted_class(ThreeOrOther)
+    tolerant = make_painted_class(TwoOrOther)
+    strict = make_painted_class(Two)
     data = avro.codec(newer).encode(newer(colour=ThreeOrOther.GREEN))
     read = TypeRegistry([tolerant]).decode_as(tolerant, data)
     assert read == tolerant(colour=TwoOrOther.OTHER)

@@ -209,7 +209,8 @@ def test_a_type_of_pydantic_is_read_back_and_has_a_sample(formats: str, hint: An
 
 @pytest.mark.parametrize("prefix", [avro.build_id_prefix(7), avro.build_guid_prefix(uuid.UUID(int=7))])
 def test_a_model_is_written_with_the_schema_id_of_a_registry(prefix: avro.SchemaIdPrefix) -> None:
-    cls, registry = declare("avro", Cat), TypeRegistry()
+    cls = declare("avro", Cat)
+    registry = TypeRegistry()
     event = cls(value=Cat(livesLeft=1))
     message = cloudevents.encode(event, ATTRIBUTES, prefix)
     registry.add_schema(7 if prefix.prefix else uuid.UUID(int=7), avro.build_schema(cls))
@@ -371,11 +372,13 @@ def test_an_old_record_gets_renamed_fields_and_defaults_of_its_own(event_format:
         token: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
 
     cls: Any = Order
-    registry, old = TypeRegistry([cls]), {"title": "a", "n": 2, "removed": 3}
+    registry = TypeRegistry([cls])
+    old = {"title": "a", "n": 2, "removed": 3}
     value = json.dumps(old).encode()
     if event_format == "avro":
         fields = [{"name": name, "type": "string" if name == "title" else "long"} for name in old]
-        schema, buffer = {"type": "record", "name": "Order", "fields": fields}, io.BytesIO()
+        schema = {"type": "record", "name": "Order", "fields": fields}
+        buffer = io.BytesIO()
         fastavro.schemaless_writer(buffer, schema, old)
         registry.add_schema(7, schema)
         value = avro.build_id_prefix(7).prefix + buffer.getvalue()
@@ -481,7 +484,9 @@ class StructTally(msgspec.Struct, dict=True):
 
 @pytest.mark.parametrize("cls", [Tally, PrivateTally, SlotTally, StructTally])
 def test_a_row_is_rejected_if_an_attribute_outside_its_fields_would_be_lost(cls: Any) -> None:
-    row, codec, list_codec = cls(), row_codec.Codec[Any](cls), row_codec.Codec[Any](GenericAlias(list, cls))
+    row = cls()
+    codec = row_codec.Codec[Any](cls)
+    list_codec = row_codec.Codec[Any](GenericAlias(list, cls))
     getattr(row, "title", None)  # a cached property is not state
     assert codec.decode(codec.encode(row)) == row
     row._count = 1
@@ -492,7 +497,8 @@ def test_a_row_is_rejected_if_an_attribute_outside_its_fields_would_be_lost(cls:
 
 @FORMATS
 def test_a_table_class_of_sqlmodel_is_rejected(event_format: Any) -> None:
-    hero, reason = build_counter(table=True), "table=True, .* base model"  # SQLModel marks the class in its config
+    hero = build_counter(table=True)
+    reason = "table=True, .* base model"  # SQLModel marks the class in its config
     with pytest.raises(EventDefinitionError, match=reason):
         event_type(format=event_format)(hero)
     with pytest.raises(EventDefinitionError, match=reason):

@@ -123,7 +123,8 @@ def test_the_types_of_the_services_keep_their_key_and_value() -> None:
     classes = [cls for cls in load_catalog().events.values() if not stored_types.describe(cls).obstacle]
     assert len(classes) > 50
     for cls in classes:
-        real, stored = encode(cls, build_sample(cls)), encode(rebuild(cls), build_sample(cls))
+        real = encode(cls, build_sample(cls))
+        stored = encode(rebuild(cls), build_sample(cls))
         assert (stored.topic, stored.key, stored.value) == (real.topic, real.key, real.value)
 
 

@@ -71,7 +71,8 @@ class Session:
 
 async def main(data_dir: str, bus_url: str, history: str, seed: str, name: str) -> None:
     """Operate until told to stop. `name` is unlike that of any process before."""
-    clock, stopping = clocks.SystemClock(), asyncio.Event()
+    clock = clocks.SystemClock()
+    stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     try:
         async with (

@@ -82,10 +82,13 @@ class Workload:
 
     async def judge(self) -> dict[str, int]:
         """Returns the number of each of `FAULTS`, and what the clients did. Call it after they have stopped."""
-        client_history, login = self._clients.history, self.database.login
+        client_history = self._clients.history
+        login = self.database.login
         tables = await crashes.read_tables(self.database)
         results = {name: int(count) for name, count in history.judge(client_history, tables).items()}
-        lost, repeated, copies = set[int](), set[int](), []
+        lost = set[int]()
+        repeated = set[int]()
+        copies = []
         for server in await self.database.ready():
             with login.at(server.port).connect() as connection:
                 self._clients.migrations.check(connection.cursor())

@@ -198,7 +198,8 @@ class Progress:
         process, _, session = event.process.partition(".")
         name, _, start = process.rpartition("-")
         if int(start) > self._starts.get(name, 0):
-            self._starts[name], self._sessions[name] = int(start), {}
+            self._starts[name] = int(start)
+            self._sessions[name] = {}
         if int(start) < self._starts[name]:
             return
         if event.type == "invoke":

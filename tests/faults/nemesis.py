@@ -23,7 +23,10 @@ from sixfold.bus.embedded import get_socket_path
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.volume.protocol import link, placement
 
-KILL, TERM, STOP, CONT = signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP, signal.SIGCONT
+KILL = signal.SIGKILL
+TERM = signal.SIGTERM
+STOP = signal.SIGSTOP
+CONT = signal.SIGCONT
 
 STARTS = 3
 OWNER_S = 60.0

@@ -100,7 +100,8 @@ def rounds(seed: int, bus: str, *, mysql: bool) -> Iterator[tuple[Episode, ...]]
 def _sequence(rng: random.Random, faults: Sequence[Fault]) -> Iterator[Episode]:
     while True:
         for fault in rng.sample(faults, len(faults)):
-            start_s, duration_s = round(rng.uniform(*START_DELAY_S), 1), round(rng.uniform(*DURATION_S), 1)
+            start_s = round(rng.uniform(*START_DELAY_S), 1)
+            duration_s = round(rng.uniform(*DURATION_S), 1)
             yield Episode(start_s, duration_s, fault.name, _victims(rng, fault))
 
 

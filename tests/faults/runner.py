@@ -188,7 +188,8 @@ async def _rounds(
             await workload.wait_for_commits()
             primary, replica = await workload.database.ready()
             injector.servers = {"primary": primary, "replica": replica}
-        past_s, counts = clock.monotonic() - started_at_s, progress.counts
+        past_s = clock.monotonic() - started_at_s
+        counts = progress.counts
         if number > options.rounds or past_s > 60 * options.minutes:
             return number - 1
         summary = f"{counts['ok']:,} ok, {counts['info']:,} not known, {counts['fail']:,} failed"

@@ -53,8 +53,10 @@ def test_a_zone_that_is_cut_off_reaches_nothing_until_it_is_joined_again() -> No
 
 
 def test_only_replies_to_requests_since_the_mark_count(tmp_path: Path) -> None:
-    path, clock = tmp_path / "history", clocks.SystemClock()
-    progress, recorder = Progress(path, clock), Recorder(path, clock)
+    path = tmp_path / "history"
+    clock = clocks.SystemClock()
+    progress = Progress(path, clock)
+    recorder = Recorder(path, clock)
     early = recorder.invoke("one-1.0", "append")
     progress.mark()
     recorder.complete(early, "ok")

@@ -58,7 +58,8 @@ def test_cache_does_not_depend_on_installed_packages(monkeypatch: pytest.MonkeyP
     """It has a helper that the machine has too, and gets a library when the machine loses it, and follows its upgrade."""
     if shutil.which("apt-get") is None:
         missing("this machine has no apt-get")
-    repository, status = tmp_path / "repository", tmp_path / "dpkg" / "status"
+    repository = tmp_path / "repository"
+    status = tmp_path / "dpkg" / "status"
     _build_package(repository, "db-server", source="db", section="database", depends="db-client, libdb1, unrelated")
     _build_package(repository, "unrelated", source="unrelated", section="net")
     client = _build_package(repository, "db-client", source="db", section="database")

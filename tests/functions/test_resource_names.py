@@ -124,7 +124,8 @@ def use_user(cloud: Cloud, name: str) -> None:
 
 
 def use_alias(cloud: Cloud, name: str) -> None:
-    client, alias = cloud.account.client("kms", "", "local"), f"alias/{name}"
+    client = cloud.account.client("kms", "", "local")
+    alias = f"alias/{name}"
     key = client.create_key()["KeyMetadata"]
     with creation():
         client.create_alias(AliasName=alias, TargetKeyId=key["KeyId"])

@@ -39,7 +39,8 @@ from sixfold_functions.shared.aws.operation import LocalOperation
 
 IAM = f"arn:aws:iam::{account.ACCOUNT}"
 ROOT = {"AWS": f"{IAM}:root"}
-TAGS, IAM_TAGS = [{"key": "a", "value": "b"}], [{"Key": "a", "Value": "b"}]
+TAGS = [{"key": "a", "value": "b"}]
+IAM_TAGS = [{"Key": "a", "Value": "b"}]
 APPLICATION = "shop"
 RULE = json.dumps({"Version": "2018-11-08", "Statements": [{"Type": "Approvers", "NumberOfApprovalsNeeded": 2}]})
 PIPELINE_FILE = """\
@@ -714,7 +715,9 @@ def list_denies(operation: str, name: str) -> list[Json]:
     [(operation, index) for operation in KINDS for index in range(len(list_denies(operation, "")))],
 )
 def test_a_rename_does_not_end_a_deny(cloud: Cloud, operation: str, index: int) -> None:
-    kind, old, new = KINDS[operation], unique("old"), unique("new")
+    kind = KINDS[operation]
+    old = unique("old")
+    new = unique("new")
     assert kind.rename is not None
     kind.create(cloud, old)
     denied_user = old if operation == "CreateUser" else create_user(cloud, unique("user"))
@@ -735,7 +738,8 @@ def test_a_rename_does_not_end_a_deny(cloud: Cloud, operation: str, index: int) 
     ],
 )
 def test_a_rename_does_not_change_a_variable_of_a_deny(cloud: Cloud, part: Json) -> None:
-    old, new = create_user(cloud, unique("old")), unique("new")
+    old = create_user(cloud, unique("old"))
+    new = unique("new")
     text = policy({"Effect": "Deny", "Action": "codecommit:GitPull", **part})
     own_user = policy({"Effect": "Deny", "Action": "iam:*", "NotResource": f"{IAM}:user/${{aws:username}}"})
     cloud.iam.put_user_policy(UserName=old, PolicyName="deny", PolicyDocument=text)
@@ -749,7 +753,9 @@ def test_a_rename_does_not_change_a_variable_of_a_deny(cloud: Cloud, part: Json)
 @pytest.mark.parametrize("index", [-2, -1], ids=["username", "PrincipalArn"])
 @pytest.mark.parametrize("principal", ["*", f"{IAM}:root", f"{IAM}:user/{{}}"])
 def test_a_rename_does_not_end_a_deny_in_a_key_policy(cloud: Cloud, principal: str, index: int) -> None:
-    first, old, new = create_user(cloud, unique("first")), unique("old"), unique("new")
+    first = create_user(cloud, unique("first"))
+    old = unique("old")
+    new = unique("new")
 
     def build_policy(principal_name: str, *denied_names: str) -> str:
         denied = {"Principal": {"AWS": principal.format(principal_name)}}
@@ -766,7 +772,8 @@ def test_a_rename_does_not_end_a_deny_in_a_key_policy(cloud: Cloud, principal: s
 
 @pytest.mark.parametrize("is_renamed", [False, True])
 def test_a_repository_does_not_get_the_role_of_a_pipeline_of_the_api(cloud: Cloud, *, is_renamed: bool) -> None:
-    name, new = unique("old"), unique("new")
+    name = unique("old")
+    new = unique("new")
     role = create_pipeline_role(cloud, name)
     create_pipeline(cloud, name, roleArn=f"{IAM}:role/{role}")
     cloud.git.create_repository(repositoryName=name)
@@ -780,7 +787,10 @@ def test_a_repository_does_not_get_the_role_of_a_pipeline_of_the_api(cloud: Clou
 @pytest.mark.slow
 def test_commands_that_free_a_name_keep_denies_and_roles(cloud: Cloud) -> None:
     """A command reads policies in its own process."""
-    sixfold, denied, renamed, deleted = Sixfold(cloud.system.data_dir), unique("a"), unique("b"), unique("c")
+    sixfold = Sixfold(cloud.system.data_dir)
+    denied = unique("a")
+    renamed = unique("b")
+    deleted = unique("c")
     roles = {name: create_pipeline_role(cloud, name) for name in (renamed, deleted)}
     for name in (denied, renamed, deleted):
         cloud.git.create_repository(repositoryName=name)

@@ -17,7 +17,9 @@ from pathlib import Path
 
 CORPUS = Path(__file__).with_name("corpus")
 OUTPUT_DIRECTORY = Path(".fuzz")
-INPUT_BYTES_MAX, INPUT_S_MAX, MEMORY_MB_MAX = 4096, 10, 2048
+INPUT_BYTES_MAX = 4096
+INPUT_S_MAX = 10
+MEMORY_MB_MAX = 2048
 INSTRUMENTED = ["sixfold_functions", "sixfold.gateway", "joserfc"]
 
 

@@ -20,7 +20,8 @@ from sixfold_functions.kms.crypto import encryption_context
 from sixfold_functions.shared.policy import document, trust_policy
 
 NOW_S = 1_790_000_000
-KEY, VERSION = bytes(range(32)), bytes(range(100, 116))
+KEY = bytes(range(32))
+VERSION = bytes(range(100, 116))
 CONTEXT = {"topic": "payments"}
 ISSUER_URL = "https://login.example.com"
 JWK = {"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo", "kid": "k1"}

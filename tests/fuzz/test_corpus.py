@@ -38,7 +38,8 @@ def test_every_target_has_seeds_and_every_seed_a_target() -> None:
 @pytest.mark.parametrize("seed", SEEDS, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_a_parser_raises_only_what_it_declares(seed: Path) -> None:
     """The seed itself, which may be what once was too much, and some of what it may become."""
-    target, data = targets.TARGETS[seed.parent.name], seed.read_bytes()
+    target = targets.TARGETS[seed.parent.name]
+    data = seed.read_bytes()
     target(data)
     rng = random.Random(seed.name)
     for _ in range(MUTATIONS):

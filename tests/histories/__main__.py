@@ -38,7 +38,8 @@ def main() -> int:
         parser.error(f"expected at least 1 for --seeds and --batch, found {arguments.seeds} and {arguments.batch}")
     clock = clocks.SystemClock()
     started_s = clock.monotonic()
-    seeds, failed = deque(range(arguments.first, arguments.first + arguments.seeds)), list[int]()
+    seeds = deque(range(arguments.first, arguments.first + arguments.seeds))
+    failed = list[int]()
     if arguments.kind == "dml":
         return _run_batches(list(seeds), arguments.batch, clock)
     while seeds:  # a failure may have damaged the database, so the next seed gets a new one
@@ -52,7 +53,9 @@ def _run_until_failure(seeds: deque[int], batch_size: int, clock: clocks.Clock, 
     with tempfile.TemporaryDirectory() as directory, databases.system(Path(directory)) as sixfold:
         database = databases.up(sixfold, "shop")
         _report(f"MariaDB {database.run('SELECT VERSION()')[0][0]}")
-        runner, batch, suspects = Runner(database, clock), list[History](), list[History]()
+        runner = Runner(database, clock)
+        batch = list[History]()
+        suspects = list[History]()
         try:
             while seeds:
                 started_s = clock.monotonic()

@@ -29,8 +29,12 @@ STEPS = 40
 LOADER_PAUSE_S = 1.5
 THREADS = 8
 """How many histories run at the same time. They mostly wait for commits."""
-LOST, SERVERS_DIFFER, RESTORE_DIFFERS = "lost", "servers_differ", "restore_differs"
-EVENTS_DIFFER, UNACKNOWLEDGED, REPEATED = "events_differ", "unacknowledged", "values_repeated"
+LOST = "lost"
+SERVERS_DIFFER = "servers_differ"
+RESTORE_DIFFERS = "restore_differs"
+EVENTS_DIFFER = "events_differ"
+UNACKNOWLEDGED = "unacknowledged"
+REPEATED = "values_repeated"
 KINDS = (LOST, SERVERS_DIFFER, RESTORE_DIFFERS, EVENTS_DIFFER, UNACKNOWLEDGED, REPEATED)
 _TABLES = (*statements.TABLES, *ledger.TABLES)
 
@@ -195,7 +199,8 @@ class Batch:
         with self._database.connect() as primary:
             for (schema, table), replay in replays.items():
                 rows = Counter(contents.query(primary, f"SELECT n, v FROM {schema}.{table}"))
-                history, where = by_schema[schema], f"in the events of {table}"
+                history = by_schema[schema]
+                where = f"in the events of {table}"
                 history.report(EVENTS_DIFFER, f"only {where}", list(replay.rows - rows))
                 history.report(EVENTS_DIFFER, f"not {where}", list(rows - replay.rows))
                 history.report(EVENTS_DIFFER, f"unknown rows {where}", replay.unmatched)

@@ -38,7 +38,8 @@ class Ledger:
         """The rows whose insert and commit have both succeeded."""
 
     def create_objects(self, rng: random.Random) -> None:
-        self._step, self._cache_size = rng.choice((1, 1, 5, -1)), rng.choice(_CACHES)
+        self._step = rng.choice((1, 1, 5, -1))
+        self._cache_size = rng.choice(_CACHES)
         self._run(f"CREATE SEQUENCE tickets INCREMENT {self._step} CACHE {self._cache_size}")
         default = rng.choice(("", " DEFAULT NEXTVAL(tickets)"))
         for table in TABLES:

@@ -22,7 +22,9 @@ from sixfold import clock as clocks
 
 STATEMENTS = 100
 """A history has at least this number of statements that succeed."""
-SWITCHOVER, KILL_MARIADB, KILL_PROCESS = "switch-over", "kill of the primary's MariaDB", "kill of the primary's process"
+SWITCHOVER = "switch-over"
+KILL_MARIADB = "kill of the primary's MariaDB"
+KILL_PROCESS = "kill of the primary's process"
 
 
 class HistoryError(AssertionError):
@@ -58,7 +60,8 @@ class Runner:
 
     def run(self, history: History, failovers: Sequence[str] = (), count: int = STATEMENTS) -> None:
         """Runs `count` statements with `failovers` in between; by default a switch-over and a kill, in any order."""
-        rng, sessions = random.Random(history.seed), history.sessions
+        rng = random.Random(history.seed)
+        sessions = history.sessions
         failovers = failovers or rng.sample([SWITCHOVER, rng.choice([KILL_MARIADB, KILL_PROCESS])], 2)
         positions = sorted(rng.sample(range(count // 4, count), len(failovers)))
         generator = statements.Generator(history.seed, sessions, self.settable)

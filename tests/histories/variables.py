@@ -137,7 +137,8 @@ CLASSIFIED = frozenset({*SEMANTIC, *TUNING, *" ".join(LEFT_OUT.values()).split()
 
 def list_settable(connection: pymysql.Connection[Any]) -> set[str]:
     """Returns the variables that the user of `connection` may set in a session. Do not use the connection afterwards."""
-    cursor, names = connection.cursor(), set()
+    cursor = connection.cursor()
+    names = set()
     cursor.execute(
         "SELECT LOWER(variable_name) FROM information_schema.system_variables WHERE variable_scope != 'GLOBAL'"
     )

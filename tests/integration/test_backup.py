@@ -148,11 +148,11 @@ def new_bus(request: pytest.FixtureRequest) -> Iterator[Callable[[], str]]:
 async def test_a_deleted_system_comes_back_with_all_that_it_acknowledged(
     tmp_path: Path, new_bus: Callable[[], str]
 ) -> None:
-    store, secret, work = tmp_path / "store", tmp_path / "passphrase", tmp_path / "work"
-    lost, successor = (
-        ProcessTree(tmp_path / "lost", bus_url=new_bus(), only=ONLY),
-        ProcessTree(tmp_path / "heir", only=ONLY),
-    )
+    store = tmp_path / "store"
+    secret = tmp_path / "passphrase"
+    work = tmp_path / "work"
+    lost = ProcessTree(tmp_path / "lost", bus_url=new_bus(), only=ONLY)
+    successor = ProcessTree(tmp_path / "heir", only=ONLY)
     before, after = (system.Shell(tree.data_dir, tree.bus_url, work) for tree in (lost, successor))
     work.mkdir()
     secret.touch(0o600)

@@ -40,7 +40,8 @@ async def test_pushes_and_pull_requests_at_gitea_start_pipelines_and_get_their_s
 ) -> None:
     """Gitea sends GitHub's webhooks and has GitHub's API for statuses. The repository is private."""
     async with gitea.running(tmp_path / "gitea") as host:
-        working_copy, api = await sides.create_working_copy(host, "web"), f"/repos/{gitea.USER}/web"
+        working_copy = await sides.create_working_copy(host, "web")
+        api = f"/repos/{gitea.USER}/web"
         await host.call("PATCH", api, private=True)
         (tmp_path / "token.txt").write_text(host.token + "\n")
         options = ("--token-file", str(tmp_path / "token.txt"), "--url", host.url, "--api-url", f"{host.url}/api/v1")

@@ -236,13 +236,15 @@ class Client:
     def _kms(self, zone: str) -> Any:
         key = {"aws_access_key_id": "bootstrap", "aws_secret_access_key": self._token}
         key["verify"] = str(self._stack.ca_file)
-        url, once = f"https://127.0.0.1:{self._stack.ports[zone]}", Config(retries={"total_max_attempts": 1})
+        url = f"https://127.0.0.1:{self._stack.ports[zone]}"
+        once = Config(retries={"total_max_attempts": 1})
         return contextlib.closing(boto3.client("kms", endpoint_url=url, region_name="local", config=once, **key))
 
     async def use(self, write_zone: str, read_zone: str) -> None:
         """Writes through zone `write_zone`, and reads through `read_zone`."""
         self._rounds += 1
-        number, stack = self._rounds, self._stack
+        number = self._rounds
+        stack = self._stack
         visit = {"specversion": "1.0", "type": "page.visited", "source": "/test"}
         events = [{**visit, "id": f"{page}-{number}", "data": {"page": page}} for page in counting_app.PAGES]
         await until(lambda: self._http(write_zone, "POST", "/events", json=events), f"{write_zone} takes events")

@@ -56,7 +56,8 @@ Reader = Callable[[], Awaitable[object]]
 
 async def use_system(data_dir: Path, work: Path) -> None:
     """Runs a system with users, keys, a protected branch, a pull request, LFS, a pipeline, a deployment and a volume."""
-    tree, checkout = ProcessTree(data_dir), await Checkout(work).create()
+    tree = ProcessTree(data_dir)
+    checkout = await Checkout(work).create()
     shell = system.Shell(data_dir, tree.bus_url, work)
     await tree.start()
     try:
@@ -118,7 +119,8 @@ async def read_log(data_dir: Path) -> list[changes.Page]:
 
 def build_readers(data_dir: Path) -> dict[str, Reader]:
     """Returns the code that reads the files, by the start of their paths."""
-    repositories, objects = GitRepositories(data_dir), content_store.DirectoryObjects(data_dir / "artifacts")
+    repositories = GitRepositories(data_dir)
+    objects = content_store.DirectoryObjects(data_dir / "artifacts")
     claims = objects.list_claims()
     instance = StateDirectory(data_dir / "deploy" / "instances" / "i-1")
     group = next(instance.path.glob("revisions/*")).name
@@ -151,7 +153,8 @@ def list_damages(data_dir: Path) -> Iterator[tuple[str, str, bytes | None]]:
     paths = sorted(str(path.relative_to(data_dir)) for path in data_dir.rglob("*") if path.is_file())
     kinds = {re.sub(r"(?<=^handling/).*\.|[0-9a-f-]{8,}|\b[0-9a-f]{2}\b|\d+", "*", path): path for path in paths[::-1]}
     for kind, path in sorted(kinds.items()):
-        content, rng = (data_dir / path).read_bytes(), random.Random(kind)
+        content = (data_dir / path).read_bytes()
+        rng = random.Random(kind)
         if not content or UNCHECKED.fullmatch(path):
             continue
         yield path, "emptied", b""
@@ -159,7 +162,8 @@ def list_damages(data_dir: Path) -> Iterator[tuple[str, str, bytes | None]]:
             yield path, "deleted", None
             yield path, "cut off", content[:-100]
         for _ in range(LOG_FLIPS if path == LOG else 1):
-            position, bit = rng.randrange(len(content.rstrip(b"\n"))), rng.randrange(8)
+            position = rng.randrange(len(content.rstrip(b"\n")))
+            bit = rng.randrange(8)
             while path == LOG and not content[position]:  # most of the log's zeros are free space
                 position = rng.randrange(len(content))
             flipped = bytearray(content)
@@ -203,7 +207,8 @@ async def test_a_damaged_file_gives_the_right_result_or_a_named_fault(tmp_path: 
     expected = {start: await read() for start, read in readers.items()}
     failures = []
     for path, description, content in list(list_damages(data_dir)):
-        start, name = path.partition("/")[0], Path(path).name
+        start = path.partition("/")[0]
+        name = Path(path).name
         with damaged(data_dir / path, content):
             if name not in await run_doctor(data_dir):
                 failures.append(f"{path}, {description}: doctor does not name it")

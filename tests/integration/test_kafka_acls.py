@@ -132,7 +132,8 @@ def test_the_cases_cover_every_option() -> None:
 @pytest.mark.parametrize("name", acl_app.CASES)
 async def test_a_function_runs_with_its_printed_acls(secured_cluster: Cluster, tmp_path: Path, name: str) -> None:
     """K5. The second run has a new data directory, so it restores its tables."""
-    case, cluster = acl_app.CASES[name], secured_cluster
+    case = acl_app.CASES[name]
+    cluster = secured_cluster
     request: Any = case.request
     first = case.functions[0]
     dead_letters = f"{name}.key-by.dlq" if first.key_by else first.dead_letter_topic

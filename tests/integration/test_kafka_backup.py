@@ -70,7 +70,9 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
     monkeypatch.setattr(changes, "PAGE_BYTES", 300)
     monkeypatch.setattr(importer, "CHUNK_RECORDS", 3)
     monkeypatch.setattr(importer, "FILLERS_MAX", 7)
-    bus, group, orders = system.bus, names("billing"), TopicPartition(names("orders"), 0)
+    bus = system.bus
+    group = names("billing")
+    orders = TopicPartition(names("orders"), 0)
     compacted = TopicSpec(name=names("latest"), partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
     await bus.create_topics([TopicSpec(name=orders.topic, partitions=2, record_bytes_max=5000), compacted])
     await bus.publish(
@@ -118,7 +120,8 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
 
     await eventually(has_all_markers, "the transactions have ended")
     await system.restart()
-    then_ms, expected_state = await system.step(), await content()
+    then_ms = await system.step()
+    expected_state = await content()
     assert expected_state[-6:] == [22, "", [(b"a", b"2")], 19, "gaps:AQE", []]
     await bus.publish([NewRecord(orders.topic, b"later", partition=0)])
     await system.step()
@@ -135,7 +138,8 @@ async def test_records_come_back_at_their_offsets_with_commits_and_tables(
 async def test_a_record_from_the_future_is_restored(
     system: System, cluster: buses.BusLocation, names: naming.Names
 ) -> None:
-    bus, topic = system.bus, names("orders")
+    bus = system.bus
+    topic = names("orders")
     future_ms = int(system.clock.now() + 7200) * 1000
     await bus.create_topics([TopicSpec(name=topic, partitions=1)])
     await override_setting(system, topic, importer.AHEAD_SETTING, str(10**9))
@@ -152,7 +156,9 @@ async def test_a_record_from_the_future_is_restored(
 async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
     system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bus, topic, target = system.bus, names("orders"), system.store.with_name("target")
+    bus = system.bus
+    topic = names("orders")
+    target = system.store.with_name("target")
 
     async def restore_and_read(**options: Any) -> list[bytes]:
         await restore.restore(system.open_backup(), None, target, registry=REGISTRY, clock=system.clock, **options)
@@ -188,11 +194,14 @@ async def test_a_restore_deletes_only_the_topics_of_its_own_last_attempt(
 async def test_a_destroyed_domain_key_is_in_no_restore_and_the_other_keys_are(
     system: System, cluster: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bus, log, group = system.bus, TopicPartition(keys.TOPIC, 0), names("kms.serve")
+    bus = system.bus
+    log = TopicPartition(keys.TOPIC, 0)
+    group = names("kms.serve")
     monkeypatch.setattr(keys, "_RECENT_CHANGELOG", keys._RECENT_CHANGELOG.replace("kms.serve", group))
     await bus.create_topics([TopicSpec(name=log.topic, partitions=1, cleanup=Cleanup.COMPACT)])
     async with bus.assign([log], group=group) as consumer:
-        new, state = [NewRecord(log.topic, b"epoch 1", key=b"kept")], {("state", 0): {b"recent/kept": b"epoch 1"}}
+        new = [NewRecord(log.topic, b"epoch 1", key=b"kept")]
+        state = {("state", 0): {b"recent/kept": b"epoch 1"}}
         await consumer.commit(records=new, state=state, offsets={log: 0}, atomic=True)
     then_ms = await system.step()
     root_key.edit(system.data_dir, lambda root, clear: (file_format.start_epoch(root, os.urandom), clear))
@@ -211,7 +220,8 @@ async def test_a_page_has_a_transaction_in_all_of_its_tables_or_in_none(
 ) -> None:
     """Each time the ends are read, a transaction has reached only the first table. It commits after that."""
     logs = [f"{names('group')}.{table}.changelog" for table in await kafka.create_tables(names("group"), "ab", 1)]
-    loop, stamps = asyncio.get_running_loop(), iter(range(1, 100))
+    loop = asyncio.get_running_loop()
+    stamps = iter(range(1, 100))
 
     async def write(log: str, stamp: int) -> None:
         await producer.send_and_wait(log, b"", key=b"row", partition=0, timestamp_ms=stamp)

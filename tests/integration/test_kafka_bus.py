@@ -59,7 +59,8 @@ async def test_an_address_that_never_responds_times_out(tmp_path: Path) -> None:
 async def test_a_broker_that_accepts_connections_may_be_slow_to_respond(
     kafka_bootstrap: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    start, delays_s = AIOKafkaAdminClient.start, [3600]
+    start = AIOKafkaAdminClient.start
+    delays_s = [3600]
 
     async def late(client: AIOKafkaAdminClient) -> None:
         await asyncio.sleep(delays_s.pop() if delays_s else 0)
@@ -76,7 +77,8 @@ async def test_a_broker_that_accepts_connections_may_be_slow_to_respond(
 async def test_a_deleted_topic_can_cause_a_partial_write(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names
 ) -> None:
-    stays, goes = await create_topic(kafka, names("stays")), await create_topic(kafka, names("goes"))
+    stays = await create_topic(kafka, names("stays"))
+    goes = await create_topic(kafka, names("goes"))
     both = [NewRecord(stays, b"x"), NewRecord(goes, b"x")]
     bootstrap = cluster.url.removeprefix("kafka://")
     async with _kafka(bootstrap, cluster.data_dir, topic_age_s_max=3600) as bus:  # does not look before it sends
@@ -124,7 +126,8 @@ async def test_a_lowered_limit_can_cause_a_partial_write(
 
 async def test_a_consumer_starts_after_what_its_state_reflects(kafka: Bus, names: naming.Names) -> None:
     """As after a crash between the changelog and the commit."""
-    topic, group = await create_topic(kafka, names("t")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    group = names("g")
     partition = TopicPartition(topic, 0)
     await publish_numbers(kafka, topic, 0, 10)
     async with kafka.subscribe(group, [topic]) as consumer:
@@ -152,7 +155,9 @@ class TickingClock(clocks.SystemClock):
 
 async def test_the_rows_of_a_transaction_have_one_timestamp(cluster: buses.BusLocation, names: naming.Names) -> None:
     """A backup keeps them together by it."""
-    bootstrap, group, tables = cluster.url.removeprefix("kafka://"), names("g"), ("a", "b")
+    bootstrap = cluster.url.removeprefix("kafka://")
+    group = names("g")
+    tables = ("a", "b")
     async with KafkaBus(bootstrap, data_dir=cluster.data_dir, clock=TickingClock()) as bus:
         partition = TopicPartition(await create_topic(bus, names("t")), 0)
         async with bus.assign([partition], group=group) as consumer:
@@ -168,7 +173,9 @@ async def test_the_rows_of_a_transaction_have_one_timestamp(cluster: buses.BusLo
 async def test_a_late_member_is_fenced(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
-    topic, output, group = await create_topic(kafka, names("t")), await create_topic(kafka, names("out")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    output = await create_topic(kafka, names("out"))
+    group = names("g")
     partition = TopicPartition(topic, 0)
     await publish_numbers(kafka, topic, 0, 5)
     async with members.join_group(cluster, group, [topic]) as sleeper:
@@ -192,7 +199,8 @@ async def test_a_late_member_is_fenced(
 
 @pytest.mark.slow
 async def test_a_consumer_that_lost_its_group_must_be_opened_again(kafka: Bus, names: naming.Names) -> None:
-    topic, group = await create_topic(kafka, names("t")), names("group")
+    topic = await create_topic(kafka, names("t"))
+    group = names("group")
     await publish_numbers(kafka, topic, 0, 1)
     closed = RuntimeError("unforeseen")
 
@@ -262,7 +270,8 @@ Opener = Callable[[], Coroutine[Any, Any, object]]
 @contextlib.asynccontextmanager
 async def client(kind: str, cluster: buses.BusLocation, partition: TopicPartition) -> AsyncIterator[Opener]:
     """Yields what opens it."""
-    bootstrap, settings = cluster.url.removeprefix("kafka://"), KafkaSettings()
+    bootstrap = cluster.url.removeprefix("kafka://")
+    settings = KafkaSettings()
     connector = Connector(bootstrap, clocks.SystemClock(), settings)
     match kind:
         case "administrator":
@@ -292,7 +301,8 @@ async def test_cancelling_leaks_no_connection(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, kind: str
 ) -> None:
     partition = TopicPartition(await create_topic(kafka, names("t")), 0)
-    steps, over = 0, False
+    steps = 0
+    over = False
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         while not over:

@@ -81,7 +81,8 @@ async def test_live_events_of_concurrent_publishers_stay_in_order_across_topics(
     cluster3: Cluster, tmp_path: Path
 ) -> None:
     """The responses of different brokers have different ages, so a pair's second event is often fetched first."""
-    url, types = f"kafka://{cluster3.bootstrap}", (pair_publisher.Second, pair_publisher.First)
+    url = f"kafka://{cluster3.bootstrap}"
+    types = (pair_publisher.Second, pair_publisher.First)
     handled: dict[int, list[str]] = {number: [] for number in range(pair_publisher.PAIRS)}
 
     @function(on=types, name="pairs")
@@ -135,7 +136,9 @@ async def test_a_table_is_restored_wholly_although_a_former_leader_reports_an_ol
     cluster3: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A broker that was cut off does so for its first seconds back."""
-    url, group, ranges = f"kafka://{cluster3.bootstrap}", naming.Names()("g"), offsets.OffsetReader.fetch_ranges
+    url = f"kafka://{cluster3.bootstrap}"
+    group = naming.Names()("g")
+    ranges = offsets.OffsetReader.fetch_ranges
     async with open_bus(url, data_dir=tmp_path / "first") as bus:
         partition = TopicPartition(await create_topic(bus, naming.Names()("t")), 0)
         await publish_numbers(bus, partition.topic, 0, 3, partition=0)
@@ -164,7 +167,8 @@ async def test_published_and_committed_records_are_compressed_as_set(
     monkeypatch.setenv("SIXFOLD_KAFKA_COMPRESSION", name)
     names = naming.Names()
     async with open_bus(f"kafka://{cluster3.bootstrap}", data_dir=tmp_path) as bus:
-        topic, output = await create_topic(bus, names("in")), await create_topic(bus, names("out"))
+        topic = await create_topic(bus, names("in"))
+        output = await create_topic(bus, names("out"))
         values = [b"%04d" % number + b"x" * 2000 for number in range(100)]
         await bus.publish([NewRecord(topic, value) for value in values])
         async with bus.subscribe(names("g"), [topic]) as consumer:
@@ -284,7 +288,8 @@ async def test_restarted_brokers_lose_nothing_and_stop_no_client(cluster3: Clust
     async with buses.open_bus(buses.BusLocation(f"kafka://{cluster3.bootstrap}", tmp_path)) as bus:
         for event in EVENTS:
             await create_topic(bus, event.__event__.topic, PARTITIONS)
-        volume, load = InProcessVolume(bus, tmp_path), Load(bus)
+        volume = InProcessVolume(bus, tmp_path)
+        load = Load(bus)
 
         def all_handled() -> bool:
             return all(set(load.numbers) <= {output.number for output in outputs} for outputs in load.outputs.values())

@@ -297,7 +297,8 @@ async def test_a_codec_that_is_missing_is_named_and_not_taken_for_the_network(
     kafka: Bus, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handled: list[int] = []
-    bootstrap, record = kafka.url.removeprefix("kafka://"), order(1, partition=0)
+    bootstrap = kafka.url.removeprefix("kafka://")
+    record = order(1, partition=0)
     async with AIOKafkaProducer(bootstrap_servers=bootstrap, compression_type="snappy") as producer:
         await producer.send_and_wait(ORDERS, record.value, headers=list(record.headers))
 

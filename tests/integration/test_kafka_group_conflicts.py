@@ -41,7 +41,8 @@ async def consume_elsewhere(bootstrap: str, group: str, topic: str, protocol: st
 async def test_a_function_stops_if_another_program_has_its_group(
     kafka: Bus, kafka_bootstrap: str, names: naming.Names, tmp_path: Path, protocol: str, reason: str
 ) -> None:
-    group, topic = names("count"), names("pay")
+    group = names("count")
+    topic = names("pay")
     await create_topics({"bootstrap_servers": kafka_bootstrap}, topic)
     async with consume_elsewhere(kafka_bootstrap, group, topic, protocol) as other:
         await waiting.eventually(lambda: other.poll(0) or other.assignment(), "the other program has the partition")
@@ -57,7 +58,9 @@ async def test_a_function_stops_if_another_program_has_its_group(
 async def test_the_older_of_two_processes_with_one_member_name_stops(
     kafka: Bus, kafka_bootstrap: str, names: naming.Names, tmp_path: Path
 ) -> None:
-    group, topic, client = names("count"), names("pay"), {"bootstrap_servers": kafka_bootstrap}
+    group = names("count")
+    topic = names("pay")
+    client = {"bootstrap_servers": kafka_bootstrap}
     await create_topics(client, topic)
     arguments = (kafka_bootstrap, group, topic, "--workers", "1", "--member-prefix", "shop")
     async with run_counting(tmp_path / "older", *arguments) as older:
@@ -73,7 +76,8 @@ async def test_the_older_of_two_processes_with_one_member_name_stops(
 
 
 async def test_a_static_member_whose_session_has_ended_joins_again(kafka: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(kafka, names("t")), Recorder()
+    topic = await create_topic(kafka, names("t"))
+    listener = Recorder()
     async with waiting.member(kafka, names("g"), [topic], 1, listener=listener, member="shop") as consumer:
         target: Any = consumer._target  # type: ignore[attr-defined]
         await consumer._thread.call(aiokafka_internals.leave_group(target._client))  # type: ignore[attr-defined]
@@ -85,7 +89,8 @@ async def test_a_static_member_whose_session_has_ended_joins_again(kafka: Bus, n
 async def test_a_group_of_kafka_connect_is_not_joined(
     kafka: Bus, cluster: buses.BusLocation, names: naming.Names
 ) -> None:
-    group, topic = names("g"), await create_topic(kafka, names("t"))
+    group = names("g")
+    topic = await create_topic(kafka, names("t"))
     await kafka.committed(group)  # waits for the coordinator
     async with brokers.administrator(cluster.url) as admin:
         join = JoinGroupRequest(group, 60_000, 60_000, "", "worker", "connect", [("sessioned", b"")])
@@ -119,7 +124,8 @@ async def test_a_consumer_of_the_new_protocol_cannot_take_partitions_of_a_functi
     kafka: Bus, kafka_bootstrap: str, names: naming.Names
 ) -> None:
     """The brokers would convert the group, and share its partitions."""
-    group, topic = names("g"), await create_topic(kafka, names("t"), 2)
+    group = names("g")
+    topic = await create_topic(kafka, names("t"), 2)
     async with (
         waiting.member(kafka, group, [topic], 2) as consumer,
         consume_elsewhere(kafka_bootstrap, group, topic, "consumer") as other,

@@ -49,7 +49,8 @@ async def test_a_worker_that_was_cut_off_publishes_no_old_result(
         account: str
         number: int
 
-    link, name = Link(), names("book")
+    link = Link()
+    name = names("book")
 
     def declare(*, cuts_link: bool) -> AnyFunction:
         @function(on=Pay, emits=Paid, name=name, delivery=delivery)
@@ -65,7 +66,8 @@ async def test_a_worker_that_was_cut_off_publishes_no_old_result(
         buses.open_bus(buses.BusLocation(f"kafka://{proxy}", tmp_path / "far")) as far_bus,
         buses.open_bus(buses.BusLocation(f"kafka://{broker.bootstrap}", tmp_path / "near")) as bus,
     ):
-        pays, paid = await create_topic(bus, Pay.__event__.topic), await create_topic(bus, Paid.__event__.topic)
+        pays = await create_topic(bus, Pay.__event__.topic)
+        paid = await create_topic(bus, Paid.__event__.topic)
 
         async def publish(numbers: range) -> None:
             await Publisher(bus, source="/test").publish(*(Pay(account="a", number=number) for number in numbers))
@@ -93,7 +95,8 @@ async def test_a_worker_that_was_cut_off_publishes_no_old_result(
 async def _block_producer(bus: KafkaBus, stage: str) -> AsyncIterator[asyncio.Event]:
     """Keeps the producer of `bus` from sending during the block. The event is set when it has tried."""
     network = cast("Any", bus)._publisher._sender.producer.client
-    has_tried, is_over = asyncio.Event(), asyncio.Event()
+    has_tried = asyncio.Event()
+    is_over = asyncio.Event()
     ready = network.ready
 
     async def connect(*arguments: Any, **options: Any) -> bool:
@@ -119,8 +122,10 @@ async def _block_producer(bus: KafkaBus, stage: str) -> AsyncIterator[asyncio.Ev
 async def test_outputs_are_dropped_when_the_session_ends_and_other_records_are_stored_once(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, stage: str
 ) -> None:
-    topic, output = await create_topic(kafka, names("t")), await create_topic(kafka, names("out"), 2)
-    clock, settings = JumpingClock(), KafkaSettings(heartbeat_s=3600)
+    topic = await create_topic(kafka, names("t"))
+    output = await create_topic(kafka, names("out"), 2)
+    clock = JumpingClock()
+    settings = KafkaSettings(heartbeat_s=3600)
     bus = KafkaBus(cluster.url.removeprefix("kafka://"), data_dir=cluster.data_dir, clock=clock, settings=settings)
     async with bus, waiting.member(bus, names("g"), [topic], 1) as consumer:
         await bus.publish([NewRecord(output, b"first", partition=0)])

@@ -33,7 +33,8 @@ async def count(event: Pay, ctx: Context) -> None:
     totals.put(event.key, await totals.get(event.key, 0) + 1)
     print("total", await totals.get(event.key), flush=True)
 """
-READ, WRITE = ("Read", "DescribeConfigs"), ("Write", "DescribeConfigs")
+READ = ("Read", "DescribeConfigs")
+WRITE = ("Write", "DescribeConfigs")
 OPERATOR = [
     ("topic", "count.sixfold-pause", "literal", (*READ, *WRITE)),
     ("topic", "pay", "literal", READ),
@@ -89,10 +90,8 @@ def test_the_documented_acls_suffice_for_an_operator_and_a_function_can_pause_no
             monkeypatch.setenv(f"SIXFOLD_KAFKA_{name}", value)
 
     with secured.secured() as broker:
-        open_url, bus = (
-            f"kafka://{broker.get_bootstrap('OPEN')}",
-            ["--bus", f"kafka://{broker.get_bootstrap('SASL')}"],
-        )
+        open_url = f"kafka://{broker.get_bootstrap('OPEN')}"
+        bus = ["--bus", f"kafka://{broker.get_bootstrap('SASL')}"]
         log_in(secured.ROOT, secured.ROOT_PASSWORD)
         sixfold.run_ok(*bus, *app, "topics", "apply")
         for key in ("a", "bad", "a"):

@@ -207,7 +207,8 @@ async def test_a_restore_under_a_fetch_quota_outlasts_the_limit_for_joining(
     broker: quotas.Broker, bus: Bus, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await set_quotas(broker, consumer_byte_rate=RATE)
-    group, rows = naming.Names()("g"), {b"%04d" % number: bytes(2000) for number in range(1200)}
+    group = naming.Names()("g")
+    rows = {b"%04d" % number: bytes(2000) for number in range(1200)}
     async with waiting.member(bus, group, ["orders"], 3) as consumer:
         await consumer.commit(state={("totals", 0): rows}, offsets={TopicPartition("orders", 0): 0})
     monkeypatch.setattr(consumers, "STOP_TIMEOUT_S", 1.0)  # part of the limit, which is now 8 s

@@ -115,7 +115,8 @@ async def test_a_function_uses_renewed_files_and_is_not_ready_until_then(
     broker: secured.SecuredBroker, tmp_path: Path
 ) -> None:
     """The broker gets a certificate of a new authority, and the user a new password."""
-    ca_file, password_file = tmp_path / "ca.pem", tmp_path / "password"
+    ca_file = tmp_path / "ca.pem"
+    password_file = tmp_path / "password"
     shutil.copy(broker.authority.certificate, ca_file)
     password_file.write_text(secured.ROOT_PASSWORD)
     settings = {"CA_FILE": ca_file, "USER": secured.ROOT, "PASSWORD_FILE": password_file}

@@ -68,7 +68,8 @@ async def round_trip(bootstrap: str, directory: Path) -> None:
     """All that opens a client: topics, publishing, offsets, a group, a transaction, a table that is read back, lag."""
     names = naming.Names()
     async with open_bus(f"kafka://{bootstrap}", data_dir=directory) as bus:
-        topic, output = await create_topic(bus, names("t")), await create_topic(bus, names("out"))
+        topic = await create_topic(bus, names("t"))
+        output = await create_topic(bus, names("out"))
         await publish_numbers(bus, topic, 0, 20)
         assert (await bus.offsets(TopicPartition(topic, 0))).end == 20
         async with bus.subscribe(names("g"), [topic]) as consumer:
@@ -151,7 +152,8 @@ async def get_rejection(bootstrap: str, directory: Path) -> str:
     return str(caught.value)
 
 
-OURS, UNTRUSTED = {"CA_FILE": "{ours}"}, {"CERTIFICATE_FILE": "{certificate}", "KEY_FILE": "{key}"}
+OURS = {"CA_FILE": "{ours}"}
+UNTRUSTED = {"CERTIFICATE_FILE": "{certificate}", "KEY_FILE": "{key}"}
 
 
 @pytest.mark.parametrize(

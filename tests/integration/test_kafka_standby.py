@@ -70,7 +70,8 @@ class TwoMembers:
     async def survivor(self, *, standby_s: float = NEVER_S) -> AsyncIterator[Consumer]:
         """The other member, which holds one partition at first."""
         settings = KafkaSettings(session_timeout_s=6.0, standby_s=standby_s)
-        bootstrap, directory = self.cluster.url.removeprefix("kafka://"), self.cluster.data_dir / "survivor"
+        bootstrap = self.cluster.url.removeprefix("kafka://")
+        directory = self.cluster.data_dir / "survivor"
         bus = KafkaBus(bootstrap, data_dir=directory, clock=self.clock, settings=settings)
         async with bus, bus.subscribe(self.group, [self.topic], standby=True) as consumer:
             await waiting.wait_for_assignment(consumer, 1)
@@ -85,7 +86,8 @@ class TwoMembers:
         """The number that `first_member` has, once it has it."""
 
         def stable_assignment() -> frozenset[TopicPartition]:
-            own_partitions, others = consumer.assignment(), first_member.assignment()
+            own_partitions = consumer.assignment()
+            others = first_member.assignment()
             return others if len(own_partitions) == len(others) == 1 and own_partitions != others else frozenset()
 
         (partition,) = await waiting.eventually(stable_assignment, "each has a partition")
@@ -235,7 +237,8 @@ async def test_a_standby_writes_to_no_copy_of_what_its_member_owns(
 
         async def is_copied() -> bool:
             """Both commit, unless the group is about to rebalance; whether the one's rows were copied."""
-            number, before = await two.wait_for_first_partition(first_member, survivor), len(written)
+            number = await two.wait_for_first_partition(first_member, survivor)
+            before = len(written)
             row = {("table", 1 - number): {b"mine": b"%d" % before}}
             with contextlib.suppress(FencedError):
                 await two.put(first_member, number, [before])

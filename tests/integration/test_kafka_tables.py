@@ -32,7 +32,8 @@ async def test_a_late_row_is_not_used(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, *, first: bool
 ) -> None:
     """The member sleeps between its last check and the broker."""
-    topic, group = await create_topic(kafka, names("t")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    group = names("g")
     partition = TopicPartition(topic, 0)
     await publish_numbers(kafka, topic, 0, 10)
     async with members.join_group(cluster, group, [topic]) as sleeper:
@@ -61,7 +62,9 @@ async def test_a_late_row_is_not_used(
 @pytest.mark.timeout(300)
 @pytest.mark.integrity
 async def test_a_table_can_be_larger_than_memory(cluster: buses.BusLocation, kafka: Bus, names: naming.Names) -> None:
-    topic, other, group = await create_topic(kafka, names("t")), await create_topic(kafka, names("u")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    other = await create_topic(kafka, names("u"))
+    group = names("g")
     await publish_numbers(kafka, topic, 0, 2)
     async with kafka.subscribe(group, [topic]) as consumer:
         await waiting.collect(consumer, 2)
@@ -86,7 +89,8 @@ async def test_a_table_can_be_larger_than_memory(cluster: buses.BusLocation, kaf
 
 async def test_a_new_partition_is_independent(kafka: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy broker may not show the end of the others' changelog yet."""
-    topic, group = await create_topic(kafka, names("t"), 2), names("g")
+    topic = await create_topic(kafka, names("t"), 2)
+    group = names("g")
     zero, one = (TopicPartition(topic, number) for number in range(2))
     async with kafka.subscribe(group, [topic]) as consumer:
         await waiting.wait_for_assignment(consumer, 2)
@@ -218,7 +222,8 @@ async def test_a_full_disk_under_the_copies_is_reported_and_nothing_is_lost(coun
 
 async def test_a_reader_logs_nothing(kafka: Bus, names: naming.Names) -> None:
     """It runs in a user's script, where the log goes to standard output."""
-    topic, group = await create_topic(kafka, names("t")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    group = names("g")
     await publish_numbers(kafka, topic, 0, 1)
     async with kafka.subscribe(group, [topic]) as consumer:
         await waiting.collect(consumer, 1)

@@ -65,7 +65,10 @@ class Application:
     """The function of `APP`, with one partition, seen through the command line."""
 
     def __init__(self, cluster: buses.BusLocation, names: naming.Names, directory: Path) -> None:
-        self.url, self.name, self.pay, self.paid = cluster.url, names("count"), names("pay"), names("paid")
+        self.url = cluster.url
+        self.name = names("count")
+        self.pay = names("pay")
+        self.paid = names("paid")
         self.changelog = f"{self.name}.totals.changelog"
         self.sixfold = commands.Sixfold(directory / "data")
         self.sixfold.rewrite(APP.format(pay=self.pay, paid=self.paid, count=self.name))
@@ -116,7 +119,8 @@ class Application:
 
     def read_rejection(self) -> str:
         """The output of a run that must end by itself, before it has taken a partition."""
-        process, output = self.sixfold.start(*self.run_command), ""
+        process = self.sixfold.start(*self.run_command)
+        output = ""
         assert process.stdout is not None
         for line in process.stdout:
             output += line
@@ -164,7 +168,8 @@ def test_a_changelog_that_deletes_records_is_rejected_until_apply_repairs_it(
 def test_a_changelog_may_be_compacted_but_not_truncated(
     application: Application, cluster: buses.BusLocation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sixfold, log = application.sixfold, TopicPartition(application.changelog, 0)
+    sixfold = application.sixfold
+    log = TopicPartition(application.changelog, 0)
     application.create(log.topic, COMPACT_OFTEN)
     application.apply()
 
@@ -219,8 +224,10 @@ def test_doctor_counts_replicas(application: Application) -> None:
 async def test_a_replica_misses_no_deletion_if_tombstones_expire_early(
     kafka: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
-    source, group = TopicPartition(await create_topic(kafka, names("in")), 0), names("f")
-    log, offsets = TopicPartition(f"{group}.rows.changelog", 0), itertools.count(1)
+    source = TopicPartition(await create_topic(kafka, names("in")), 0)
+    group = names("f")
+    log = TopicPartition(f"{group}.rows.changelog", 0)
+    offsets = itertools.count(1)
     await kafka.publish([NewRecord(source.topic, b"") for _ in range(5_000)])
     async with brokers.administrator(kafka.url) as admin:
         settings = {**COMPACT_OFTEN, "delete.retention.ms": "100"}
@@ -295,7 +302,8 @@ async def count_later(event: Any, ctx: Context) -> None:
 
 async def start(bus: Bus, directory: Path, names: naming.Names, **options: Any) -> tuple[Process, asyncio.Task[None]]:
     """Starts a function with a table and timers, and waits until it has emitted an event."""
-    source, output = define(await create_topic(bus, names("in"))), define(await create_topic(bus, names("out")))
+    source = define(await create_topic(bus, names("in")))
+    output = define(await create_topic(bus, names("out")))
     declared = function(name=names("f"), on=source, emits=output, tables="totals", **options)(count_later)
     process = Process(name=names("f"), data_dir=directory, registry=TypeRegistry([source, output]), bus=bus)
     settings = dataclasses.replace(DEFAULT, topics_s=0.05)
@@ -331,7 +339,8 @@ async def test_a_function_requests_nothing_about_foreign_topics(
     """K9: in its start, takeover, standby, timers, dead letters and idle time. A pattern needs all names, but no more."""
     foreign = await create_topic(kafka, names("foreign"))
     requests: list[Any] = []
-    send, create_client = AIOKafkaConnection.send, AIOKafkaClient.__init__
+    send = AIOKafkaConnection.send
+    create_client = AIOKafkaClient.__init__
 
     def record_request(connection: Any, request: Any, *arguments: Any, **options: Any) -> Any:
         requests.append(request)

@@ -172,7 +172,8 @@ async def _open_with_group_errors(cluster: buses.BusLocation, codes: Iterator[in
     async def replace(request: Any, responding: Any) -> Any:
         response = await responding
         if isinstance(request, OffsetFetchRequest) and (code := next(codes, 0)):
-            response.topics, response.error_code = [], code
+            response.topics = []
+            response.error_code = code
         elif isinstance(request, DescribeGroupsRequest) and (code := next(codes, 0)):
             response.groups = [(code, *group[1:]) for group in response.groups]
         return response
@@ -188,7 +189,8 @@ async def _open_with_group_errors(cluster: buses.BusLocation, codes: Iterator[in
 async def test_a_group_that_is_not_found_has_no_offsets_and_no_members(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names
 ) -> None:
-    topic, group = await create_topic(kafka, names("t")), names("g")
+    topic = await create_topic(kafka, names("t"))
+    group = names("g")
     await publish_numbers(kafka, topic, 0, 1)
     async with _open_with_group_errors(cluster, itertools.repeat(69)) as bus:
         assert (await bus.committed(group), await bus.list_members(group)) == ({}, [])
@@ -200,7 +202,8 @@ async def test_a_group_that_is_not_found_has_no_offsets_and_no_members(
 async def test_an_error_of_the_coordinator_is_not_taken_for_a_group_without_offsets(
     cluster: buses.BusLocation, kafka: Bus, names: naming.Names, code: int
 ) -> None:
-    partition, group = TopicPartition(await create_topic(kafka, names("t")), 0), names("g")
+    partition = TopicPartition(await create_topic(kafka, names("t")), 0)
+    group = names("g")
     await publish_numbers(kafka, partition.topic, 0, 2)
     await kafka.reset_offsets(group, {partition: 1})
     async with _open_with_group_errors(cluster, iter([code])) as bus, bus.assign([partition], group=group) as consumer:

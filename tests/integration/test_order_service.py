@@ -38,7 +38,8 @@ async def serve(
 ) -> AsyncIterator[tuple[subprocess.Popen[bytes], httpx.AsyncClient]]:
     """Runs uvicorn, and yields its process and a client. Requests wait until the application has started."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, descriptor = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        descriptor = listener.fileno()
         command = [sys.executable, "-m", "uvicorn", reference, f"--app-dir={EXAMPLE}", f"--fd={descriptor}"]
         process = subprocess.Popen(  # noqa: ASYNC220 (it returns immediately)
             [*command, "--no-access-log"], cwd=directory, env=os.environ | environment, pass_fds=[descriptor]

@@ -177,7 +177,8 @@ class Cluster:
         return [outcome.calls for outcome in self._application.outcomes.values()]
 
     async def _run_history(self) -> None:
-        inputs, functions = self._history.inputs, self._application.functions
+        inputs = self._history.inputs
+        functions = self._application.functions
         if self._options.is_replay:
             await self._publish(inputs)
             self._elapsed_ms += inputs[-1].published_ms
@@ -268,7 +269,8 @@ class Cluster:
 
     def _compare(self) -> str:
         """Returns the first property that does not hold yet; empty if all hold."""
-        outcomes, kind = self._application.outcomes, self._options.kind
+        outcomes = self._application.outcomes
+        kind = self._options.kind
         if self._application.unexpected_errors:
             return f"a handler failed: {self._application.unexpected_errors[0]}"
         stragglers = sum(run.counters.stragglers for run in self._runners)
@@ -298,7 +300,8 @@ async def check(seed: int, bus: str) -> object:
             now_ms = round(simulation.START_S * 1000)
             async with simulation.open_bus(directory, WallClock(lambda: now_ms)) as log:
                 return await Cluster(seed, log, directory, "", now_ms).check(within_s=30)
-        names, location = naming.Names(), buses.BusLocation(bus, directory)
+        names = naming.Names()
+        location = buses.BusLocation(bus, directory)
         try:
             async with open_bus(bus, data_dir=directory, threaded=True) as kafka:
                 cluster = Cluster(seed, kafka, directory, names("history") + ".", clocks.now_ms(clocks.SystemClock()))
@@ -322,7 +325,8 @@ def _is_injected(error: Exception | None) -> bool:
 def _compare_outcomes(name: str, actual: Outcome, expected: Outcome) -> str:
     """Live traffic and a replay give the calls, late events and windows of the sequential computation."""
     for number, expected_calls in expected.calls.items():
-        calls, expected_order = history.sort_ties(actual.calls[number]), history.sort_ties(expected_calls)
+        calls = history.sort_ties(actual.calls[number])
+        expected_order = history.sort_ties(expected_calls)
         if calls != expected_order:
             pairs = enumerate(zip(calls, expected_order, strict=False))
             index = next((index for index, (a, b) in pairs if a != b), min(len(calls), len(expected_order)))
@@ -331,7 +335,8 @@ def _compare_outcomes(name: str, actual: Outcome, expected: Outcome) -> str:
     if actual.late != expected.late:
         return f"{name}: expected the late events {sorted(expected.late)}, found {sorted(actual.late)}"
     if actual.results != expected.results:
-        missing, unexpected = sorted(expected.results - actual.results), sorted(actual.results - expected.results)
+        missing = sorted(expected.results - actual.results)
+        unexpected = sorted(actual.results - expected.results)
         return f"{name}: the windows {missing} are missing, and {unexpected} are unexpected"
     return ""
 

@@ -74,7 +74,8 @@ class Application:
             self.unexpected_errors.append((headers["sixfold_dlq_error-stack"] or b"").decode())
 
     def _declare(self) -> tuple[AnyFunction, ...]:
-        options, classes = self._options, self._classes
+        options = self._options
+        classes = self._classes
         self._totals = self._declare_windows("totals", lambda parts, part: [*parts, part])
         self._grand = self._declare_windows("grand", lambda parts, part: sorted([*parts, part]))
         concurrent: dict[str, Any] = {"concurrency": options.upstream_concurrency}
@@ -117,7 +118,8 @@ class Application:
             return self.create_event(topic, history.summarize(window.key, start_ms, window.value))
 
         initial: list[str] = []
-        size_s, grace_s = history.SIZE_MS / 1000, history.GRACE_MS / 1000
+        size_s = history.SIZE_MS / 1000
+        grace_s = history.GRACE_MS / 1000
         return Tumbling(name="windows", size_s=size_s, grace_s=grace_s, initial=initial, add=add, result=to_result)
 
     async def _clean(self, sale: Event, ctx: Context) -> None:
@@ -134,7 +136,8 @@ class Application:
 
     async def _total(self, event: Event, ctx: Context) -> None:
         await self._take_time()
-        payload, rates = to_payload(event), ctx.table("rates", int)
+        payload = to_payload(event)
+        rates = ctx.table("rates", int)
         rate = await rates.get(payload.region, 1)
         if isinstance(event, self._classes["rates"]):
             rates.put(payload.region, payload.amount)

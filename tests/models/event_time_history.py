@@ -101,7 +101,8 @@ def generate(seed: int) -> History:
         round_ms=rng.choice([3, 6, 12]),
     )
     keys = [str(key) for key in rng.sample(range(6), rng.randint(1, 6))]  # few keys leave partitions idle
-    inputs, now_ms = [], 0
+    inputs = []
+    now_ms = 0
     for index in range(rng.randint(10, 30)):
         now_ms += rng.choice([0, 0, 0, 1] if kind is Kind.IMPORT else [0, 0, 1, 2, 3, 20 * (rng.random() < 0.2)])
         at_ms = now_ms - rng.choice([0, 0, 1, 1, 2, 2, 5, 5, 20, 20, -30])
@@ -109,7 +110,8 @@ def generate(seed: int) -> History:
         if kind is Kind.STRAGGLERS:
             time_ms = now_ms - rng.randint(0, 40)
         elif kind is Kind.IMPORT:
-            at_ms, time_ms = PAST_MS + 7 * index, now_ms
+            at_ms = PAST_MS + 7 * index
+            time_ms = now_ms
         elif kind is Kind.BACKFILL:
             at_ms = time_ms = PAST_MS + 7 * index
         has_microseconds = kind is not Kind.IMPORT and rng.random() < 0.5

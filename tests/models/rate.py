@@ -172,7 +172,8 @@ class Run:
 
     async def disturb(self) -> None:
         """Takes random steps."""
-        rng, interval_s = self._rng, self._program.rate.interval_s
+        rng = self._rng
+        interval_s = self._program.rate.interval_s
         await runner.create_topics(self._bus, [self._function], [TopicSpec(name="jobs", partitions=PARTITIONS)])
         for _ in range(16):
             step = rng.choice(["join", "join", "work", "work", "work", "stop", "kill", "stall", "fail"])
@@ -190,15 +191,18 @@ class Run:
 
     async def measure_share(self) -> float:
         """Returns the share of the rate at which a backlog is handled."""
-        program, interval_s = self._program, self._program.rate.interval_s
+        program = self._program
+        interval_s = self._program.rate.interval_s
         while len(self._members) > program.workers:
             await self._remove(self._members[0])
         while len(self._members) < program.workers:
             self._join()
         for member in self._members:
-            member.bus.stalled_until_s, member.bus.fails_next_write = 0.0, False
+            member.bus.stalled_until_s = 0.0
+            member.bus.fails_next_write = False
         await asyncio.sleep(4)  # for stalls that have begun
-        warm_up_s, duration_s = max(2.0, interval_s), max(4.0, 20 * interval_s)
+        warm_up_s = max(2.0, interval_s)
+        duration_s = max(4.0, 20 * interval_s)
         count = 2 * PARTITIONS * program.concurrency + int(2 * (warm_up_s + duration_s) / interval_s)
         await self._publish(count, [0] if program.is_skewed else range(PARTITIONS))
         await asyncio.sleep(warm_up_s)
@@ -216,7 +220,8 @@ class Run:
 
 def compute_excess_s(calls_s: Sequence[float], interval_s: float) -> float:
     """Returns the smallest tolerance with which each window of T seconds has at most 1 + (T + tolerance) / interval calls."""
-    excess_s, due_s = 0.0, -math.inf
+    excess_s = 0.0
+    due_s = -math.inf
     for call_s in calls_s:
         excess_s = max(excess_s, due_s - call_s)
         due_s = max(due_s, call_s) + interval_s

@@ -54,7 +54,8 @@ def simulate(scenario: Callable[[Cluster], Coroutine[Any, Any, None]], names: st
         await failover.wait_until_healthy(cluster)
         cluster.is_idle = True
         await asyncio.sleep(0.5)  # the replicas become verified
-        cluster.is_idle, cluster.ddl_share = False, 0.0
+        cluster.is_idle = False
+        cluster.ddl_share = 0.0
         cluster.history.clear()
         await scenario(cluster)
 
@@ -104,7 +105,8 @@ def test_a_fault_that_a_failover_does_not_fix_causes_none(fault: str, names: str
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_without_a_quorum_a_switchover_keeps_the_primary(is_idle: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        primary, cluster.is_idle = cluster.machines["a"], is_idle
+        primary = cluster.machines["a"]
+        cluster.is_idle = is_idle
         async with FAULTS["lost quorum"](primary):
             await failover.inject(cluster.machines["b"], "switch-over", 20.0)
             assert (primary.role, primary.is_writable) == (election.PRIMARY, True)
@@ -130,7 +132,8 @@ def test_a_replica_that_returns_reports_its_lag_from_the_start() -> None:
 
 def test_a_claimant_that_must_wait_for_the_former_primary_keeps_running() -> None:
     async def scenario(cluster: Cluster) -> None:
-        primary, replica = cluster.machines["a"], cluster.machines["b"]
+        primary = cluster.machines["a"]
+        replica = cluster.machines["b"]
         mariadb = replica.mariadb
         async with FAULTS["slow comparison"](primary), FAULTS["slow applier"](replica):
             cluster.write(files.DDL)
@@ -145,7 +148,8 @@ def test_a_claimant_that_must_wait_for_the_former_primary_keeps_running() -> Non
 
 def test_a_switchover_reaches_its_target_and_the_primary_serves_while_that_lags() -> None:
     async def scenario(cluster: Cluster) -> None:
-        target, first = cluster.machines["c"], len(cluster.commits)
+        target = cluster.machines["c"]
+        first = len(cluster.commits)
         async with FAULTS["slow applier"](target):
             await asyncio.sleep(5.0)
             await failover.inject(target, "switch-over", 5.0)

@@ -185,7 +185,8 @@ async def check_domain_keys(machine: Machine) -> None:
 
 
 async def check_log_retention(machine: Machine) -> None:
-    events, table = TopicPartition("events", 0), TopicPartition("table", 0)
+    events = TopicPartition("events", 0)
+    table = TopicPartition("table", 0)
     specs = [
         TopicSpec(name=events.topic, partitions=1, retention_ms=7 * DAY_S * 1000),
         TopicSpec(name=table.topic, partitions=1, cleanup=Cleanup.COMPACT),

@@ -198,7 +198,8 @@ def draw_steps(program: Program, rng: random.Random) -> list[Step]:
             error = "temporary"
         failures = rng.randint(1, attempts_max) if error else 0
         if program.fails_whole_batches and error != "broken":  # no dead letters: they would depend on the batches
-            error, failures = "temporary", min(failures, attempts_max - 1)
+            error = "temporary"
+            failures = min(failures, attempts_max - 1)
         steps.append(
             Step(number, rng.choice(keys), rng.randrange(program.topics), rng.choice(ACTIONS), error, failures)
         )
@@ -466,7 +467,8 @@ def compare(program: Program, bus: str, actual: Results, expected: Results) -> N
     expect_equal("timers", actual.timers, expected.timers)
     may_repeat = may_repeat_outputs(program, bus)
     normalize: Callable[[Any], Sequence[Any]] = (lambda values: [*dict.fromkeys(values)]) if may_repeat else list
-    outputs, expected_outputs = normalize(actual.outputs), normalize(expected.outputs)
+    outputs = normalize(actual.outputs)
+    expected_outputs = normalize(expected.outputs)
     expect_equal("outputs", sorted(outputs), sorted(expected_outputs))
     expect_equal("orders", group_ordered(program, outputs), group_ordered(program, expected_outputs))
     if len(set(program.steps)) < len(program.steps):

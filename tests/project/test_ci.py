@@ -45,7 +45,8 @@ class Run(NamedTuple):
 
 def run_ci(directory: Path, *stages: str, **variables: str) -> Run:
     """Runs `.ci/run` with every tool of it replaced. A call that matches the pattern `FAILS` prints `SAYS` and fails."""
-    tools, clone = directory / "bin", directory / "clone"
+    tools = directory / "bin"
+    clone = directory / "clone"
     for path in (
         *(tools / name for name in ("make", "apt-get", "git", "micromamba", "setpriv")),
         *(clone / name for name in ("tests/kafka/containers", "tests/kafka/local", "build/debian/venv/bin/uv")),

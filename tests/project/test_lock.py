@@ -15,9 +15,12 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
-IMAGE, TEST, DEV = "requirements.lock", "requirements-test.lock", "requirements-dev.lock"
+IMAGE = "requirements.lock"
+TEST = "requirements-test.lock"
+DEV = "requirements-dev.lock"
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-EXTRAS, GROUPS = PROJECT["project"]["optional-dependencies"], PROJECT["dependency-groups"]
+EXTRAS = PROJECT["project"]["optional-dependencies"]
+GROUPS = PROJECT["dependency-groups"]
 NEEDED = [*PROJECT["project"]["dependencies"], *EXTRAS["gateway"], *EXTRAS["services"], *GROUPS["build"]]
 NEEDED.remove("sixfold[gateway]")
 FOR_TESTS = [*NEEDED, *EXTRAS["hsm"], *EXTRAS["otel"], *EXTRAS["protobuf"], *EXTRAS["reload"], *GROUPS["test"][1:]]
@@ -83,7 +86,8 @@ def test_make_rejects_a_package_with_another_hash(tmp_path: Path) -> None:
         wheel.writestr("sample-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: sample\nVersion: 1\n")
         wheel.writestr("sample-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr("sample-1.dist-info/RECORD", "")
-    lock, environment = tmp_path / "sample.lock", tmp_path / "venv"
+    lock = tmp_path / "sample.lock"
+    environment = tmp_path / "venv"
     lock.write_text(f"--no-index\n--find-links {tmp_path}\nsample==1 --hash=sha256:{'0' * 64}\n")
     venv.create(environment, symlinks=True, with_pip=True)
     (environment / "bin" / "uv").symlink_to(Path(sys.executable).with_name("uv"))

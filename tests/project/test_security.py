@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-GUARANTEES, PERMISSIONS = ROOT / "SECURITY.md", ROOT / "docs" / "security.md"
+GUARANTEES = ROOT / "SECURITY.md"
+PERMISSIONS = ROOT / "docs" / "security.md"
 LINK = re.compile(r"\[[^\]]+\]\(([^)]+)\)")
 TEST = re.compile(r"`(test_\w+)`")
 NOTE = re.compile(r"[⁰¹²³⁴⁵⁶⁷⁸⁹]+")

@@ -41,7 +41,8 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
     called: dict[str, set[str]] = collections.defaultdict(set)
     for module in graph.modules:
         for imported in graph.find_modules_directly_imported_by(module):
-            importer, target = module.split(".")[1:2], imported.split(".")[1:]
+            importer = module.split(".")[1:2]
+            target = imported.split(".")[1:]
             if target[1:] == ["client"] and importer != target[:1]:
                 called[importer[0]].add(target[0])
     del called["shared"]  # not a capability
@@ -150,7 +151,8 @@ def test_platform_specific_calls_are_in_one_module() -> None:
     """Elsewhere they would crash on macOS, or on a Python that was built without them."""
     uses = {}
     for path in SOURCES:
-        name, source = str(path.relative_to(ROOT)), path.read_text()
+        name = str(path.relative_to(ROOT))
+        source = path.read_text()
         if not name.startswith(("events/", "runtime/", "functions/")) or name == "runtime/sixfold/platform.py":
             continue
         if not PLATFORM_SPECIFIC.search(source) and not re.search(r"from (os|signal|socket|fcntl|sys) import", source):

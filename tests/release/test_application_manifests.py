@@ -79,7 +79,8 @@ class Node:
 
     def prepare(self, kind: str, pod_name: str) -> tuple[list[str], dict[str, str]]:
         """Creates the volumes of a pod. Returns the command and the environment of its container."""
-        spec, root = OBJECTS[kind]["spec"]["template"]["spec"], self.directory / pod_name
+        spec = OBJECTS[kind]["spec"]["template"]["spec"]
+        root = self.directory / pod_name
         [container] = spec["containers"]
         assert container["envFrom"] == [{"configMapRef": OBJECTS["ConfigMap"]["metadata"]}]
         volumes = {volume["name"]: volume for volume in spec["volumes"]}
@@ -138,7 +139,8 @@ class Node:
         lags = []
         for trigger in OBJECTS["ScaledObject"]["spec"]["triggers"]:
             metadata = trigger["metadata"]
-            topic, group = self.rename(metadata["topic"]), self.rename(metadata["consumerGroup"])
+            topic = self.rename(metadata["topic"])
+            group = self.rename(metadata["consumerGroup"])
             # KEDA's end offsets include transaction markers and open transactions.
             options = {"bootstrap.servers": self.bootstrap, "group.id": group, "isolation.level": "read_uncommitted"}
             with contextlib.closing(confluent_kafka.Consumer(options)) as consumer:

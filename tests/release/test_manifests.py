@@ -32,7 +32,8 @@ def test_systemd_accepts_a_unit_and_sixfold_its_command(unit: Path, tmp_path: Pa
     """systemd only warns about a setting that it does not know, so it must not name the unit at all."""
     if shutil.which("systemd-analyze") is None:
         missing("systemd-analyze is missing; install the package systemd")
-    text, name = unit.read_text(), unit.name.replace("@", "@a1")
+    text = unit.read_text()
+    name = unit.name.replace("@", "@a1")
     (tmp_path / name).write_text(text.replace("/opt/sixfold/bin", str(Path(sys.executable).parent)))
     result = subprocess.run(["systemd-analyze", "verify", tmp_path / name], capture_output=True, text=True, check=False)
     assert (result.returncode, [line for line in result.stderr.splitlines() if "sixfold" in line]) == (0, [])

@@ -38,7 +38,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """What `make release` builds in two clones, with another path, umask, time zone and locale, and a stray file."""
     if not (ROOT / ".git").exists():
         missing("a release is built from a commit, and this is no working copy of git")
-    directory, commit = tmp_path_factory.mktemp("release"), run("git", "rev-parse", "HEAD").strip()
+    directory = tmp_path_factory.mktemp("release")
+    commit = run("git", "rev-parse", "HEAD").strip()
     others = {"TZ": "Asia/Tokyo", "LC_ALL": "C", "SOURCE_DATE_EPOCH": "1000000000"}
     for name, umask, variables in (("one", "022", {}), ("another one", "077", others)):
         clone = directory / name

@@ -168,11 +168,13 @@ async def act_as_agent(system: System) -> AsyncIterator[list[str]]:
         lifecycle_events.extend(command.events)
 
     async def poll() -> None:
-        after, handled = -1, set[str]()
+        after = -1
+        handled = set[str]()
         while True:
             response = await system.send_as_agent("poll", INSTANCE, f"{prefix}/commands?after={after}&wait=25")
             for envelope in msgspec.json.decode(response.content, type=messages.Commands).commands:
-                command, after = msgspec.json.decode(envelope.payload, type=Command), envelope.position
+                command = msgspec.json.decode(envelope.payload, type=Command)
+                after = envelope.position
                 if command.command_id not in handled:
                     handled.add(command.command_id)
                     await carry_out(command)
@@ -266,7 +268,8 @@ async def prepare_key(directory: Path, injector: Injector) -> None:
 
 async def rotate_key(directory: Path, injector: Injector) -> State:
     """Rotates a key, and encrypts with its new material."""
-    key_id, old_blob = (directory / "key").read_text(), (directory / "ciphertext").read_bytes()
+    key_id = (directory / "key").read_text()
+    old_blob = (directory / "ciphertext").read_bytes()
     async with run_with_faults(directory, injector, KMS) as system:
         async with injector.armed():
             await system.call("kms", "RotateKeyOnDemand", KeyId=key_id)
@@ -318,7 +321,8 @@ async def rename_user(directory: Path, injector: Injector) -> State:
 
 async def prepare_backup(directory: Path, injector: Injector) -> None:
     """Backs up a system with a user and some files twice, with changes in between."""
-    data_dir, secret = directory / "data", directory / "passphrase"
+    data_dir = directory / "data"
+    secret = directory / "passphrase"
     private_files.write_new(secret, PASSPHRASE.encode())
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(root_key.PASSPHRASE_FILE, str(secret))
@@ -339,7 +343,8 @@ async def prepare_backup(directory: Path, injector: Injector) -> None:
 
 async def restore_backup(directory: Path, injector: Injector) -> State:
     """The operator repeats the command if it fails with a declared error."""
-    target, clock = directory / "restored", simulation.VirtualClock(RUN_AT_S)
+    target = directory / "restored"
+    clock = simulation.VirtualClock(RUN_AT_S)
 
     async def run_command() -> None:
         backup = restore.open_backup((directory / "store").as_uri(), lambda _: UnsealSecret(passphrase=PASSPHRASE))

@@ -49,7 +49,8 @@ class Sweep:
             simulation.run(self._prepare(injector), is_busy=injector.is_busy)
         self._directory.rename(self._template)
         self._run(None, 0)  # fills the caches of this process, so that its calls are not those of later runs
-        first, second = self._run(None, 0), self._run(None, 1)
+        first = self._run(None, 0)
+        second = self._run(None, 1)
         assert first.state == second.state, f"expected one end state, found {first.state} and {second.state}"
         self.expected = first.state
         self._tasks = first.injector.tasks & second.injector.tasks

@@ -74,7 +74,8 @@ class System:
         """Sends a request with the credential of a deployment agent. Raises HTTPStatusError."""
         with self.injector.exempt():
             token = credentials.read_token(self.process.data_dir / credentials.DIRECTORY / f"agent-{instance}.token")
-        method, headers = "GET" if body is None else "POST", {"Authorization": f"Bearer {token}"}
+        method = "GET" if body is None else "POST"
+        headers = {"Authorization": f"Bearer {token}"}
         response = await self.send(name, lambda: self.http.build_request(method, path, json=body, headers=headers))
         return response.raise_for_status()
 
@@ -95,7 +96,8 @@ class System:
 
         def build_request() -> httpx.Request:
             signable = sigv4.Request("POST", "/", "", [(name.lower(), value) for name, value in headers.items()])
-            access_key, now_s = credentials.BOOTSTRAP.removesuffix(".token"), self.process.clock.now()
+            access_key = credentials.BOOTSTRAP.removesuffix(".token")
+            now_s = self.process.clock.now()
             signature = sigv4.build_auth_headers(
                 access_key, secret, signable, content, service_name, account.REGION, now_s
             )

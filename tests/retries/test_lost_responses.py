@@ -43,7 +43,8 @@ def test_the_idempotency_key_depends_on_the_call_and_not_on_the_attempt() -> Non
         parameters = {"A": [{"B": text}], "C": b"\xff", "D": datetime.datetime.fromtimestamp(1.5, datetime.UTC)}
         return Call(request_id, "kms", "CreateKey", parameters, None, request_id, "", "local", False, "invocation")
 
-    first, retry = build_call("1"), build_call("2")
+    first = build_call("1")
+    retry = build_call("2")
     assert first.derive_idempotency_key() == retry.derive_idempotency_key()
     others = [build_call("1", "?"), first._replace(invocation_id="other"), first._replace(operation="CreateGrant")]
     others += [call._replace(invocation_id="") for call in (first, retry)]

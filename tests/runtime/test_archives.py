@@ -56,7 +56,8 @@ def write_archive(path: Path, members: list[Member], form: str) -> None:
         return
     with tarfile.open(path, "w:gz" if form.endswith("gz") else "w", format=TAR_FORMATS[form[:3]]) as packed:
         for member in members:
-            header, content = tarfile.TarInfo(member.path), member.content.encode()
+            header = tarfile.TarInfo(member.path)
+            content = member.content.encode()
             header.mode = stat.S_IMODE(modes.get(member.kind, 0))
             header.type = {"directory": tarfile.DIRTYPE, "link": tarfile.SYMTYPE}.get(member.kind, tarfile.REGTYPE)
             header.linkname, header.size = (member.content, 0) if member.kind == "link" else ("", len(content))
@@ -240,7 +241,8 @@ def test_another_compression_is_named(tmp_path: Path) -> None:
 def test_a_zip_archive_from_windows_gets_the_usual_mode(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "a.zip", "w") as zipped:
         entry = zipfile.ZipInfo("file")
-        entry.create_system, entry.external_attr = 0, 0x80020  # the attributes "pinned" and "archive"
+        entry.create_system = 0
+        entry.external_attr = 0x80020  # the attributes "pinned" and "archive"
         zipped.writestr(entry, "")
     archive.unpack(tmp_path / "a.zip", tmp_path / "files")
     assert stat.S_IMODE((tmp_path / "files/file").stat().st_mode) == 0o644

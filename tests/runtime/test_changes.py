@@ -75,7 +75,9 @@ def define_model(**fields: Any) -> Any:
 async def test_a_renamed_field_stops_the_function(
     define_type: Callable[..., Any], tables: dict[str, Any], tmp_path: Path
 ) -> None:
-    old, renamed, both = define_type(balance=0), define_type(amount=0), define_type(balance=0, amount=0)
+    old = define_type(balance=0)
+    renamed = define_type(amount=0)
+    both = define_type(balance=0, amount=0)
     await run(declare(list[old], [old(balance=100)], **tables), tmp_path)  # type: ignore[valid-type]
     with pytest.raises(DeclarationError, match=r"row 'a': the stored value has the field balance, .* lose its value"):
         await run(declare(list[renamed], [renamed(amount=1)], **tables), tmp_path)  # type: ignore[valid-type]
@@ -119,10 +121,15 @@ def list_row_changes() -> dict[str, tuple[Any, Any, Any, str]]:
     """Returns the old type, a value, the new type, and the error; that is empty if the change is harmless."""
     create_enum: Any = enum.Enum
     create_dict: Any = TypedDict
-    state, sparse, tagged = create_enum("State", "NEW PAID"), {"omit_defaults": True}, {"tag": True}
-    account, noted = define("A", sparse, cents=(int, 0)), define("A", sparse, cents=(int, 0), note=(str, ""))
-    opened, closed = define("Open", tagged), define("Closed", tagged)
-    card, refund = define_model(cents=0), pydantic.create_model("Refund", cents=(int, ...), why=(str, ""))
+    state = create_enum("State", "NEW PAID")
+    sparse = {"omit_defaults": True}
+    tagged = {"tag": True}
+    account = define("A", sparse, cents=(int, 0))
+    noted = define("A", sparse, cents=(int, 0), note=(str, ""))
+    opened = define("Open", tagged)
+    closed = define("Closed", tagged)
+    card = define_model(cents=0)
+    refund = pydantic.create_model("Refund", cents=(int, ...), why=(str, ""))
     outer = define("Outer", cents=int, inner=define("Inner"))
     nested = define("Outer", inner=define("Inner", cents=(int, 0)))
     partial = [create_dict("Line", {name: int}, total=False) for name in ("cents", "amount")]
@@ -153,7 +160,8 @@ def list_row_changes() -> dict[str, tuple[Any, Any, Any, str]]:
 @pytest.mark.parametrize("change", list_row_changes())
 def test_a_row_is_read_as_it_was_written_or_the_type_is_rejected(change: str) -> None:
     old, value, new, expected = list_row_changes()[change]
-    stored, data = row_types.describe(old), models.encode_row(value)
+    stored = row_types.describe(old)
+    data = models.encode_row(value)
     assert stored == row_types.describe(list_row_changes()[change][0]) != row_types.describe(new)
     problem = row_types.find_changed_convention(stored, row_types.describe(new))
     try:

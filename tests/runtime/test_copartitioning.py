@@ -203,7 +203,8 @@ def test_a_function_requires_topics_for_retries_and_dead_letters() -> None:
     assert (required["f.dlq"].partitions, required["f.dlq"].retention_ms) == (1, None)
     assert required["f.dlq"].record_bytes_max > 5_000_000
     assert "of.others" not in required
-    catalog, existing = Catalog((), [declared]), {"shop.orders": source}
+    catalog = Catalog((), [declared])
+    existing = {"shop.orders": source}
     assert {
         topic_spec.name: topic_spec for topic_spec in catalog.resolve_topics(existing)
     } == topics.collect_required_topics([declared], {}, existing)

@@ -8,8 +8,11 @@ from sixfold import errors
 
 
 def test_a_transient_cause_is_found_and_a_cycle_of_causes_ends_the_search() -> None:
-    outer, inner, full = errors.SixfoldError("outer"), ValueError("inner"), OSError(errno.ENOSPC, "full")
-    outer.__cause__, inner.__cause__ = inner, full
+    outer = errors.SixfoldError("outer")
+    inner = ValueError("inner")
+    full = OSError(errno.ENOSPC, "full")
+    outer.__cause__ = inner
+    inner.__cause__ = full
     assert errors.find_transient_cause(outer) is full
     inner.__cause__ = outer
     assert errors.find_transient_cause(outer) is None

@@ -29,7 +29,8 @@ def mode(path: Path) -> int:
 
 @pytest.mark.parametrize("umask", [0, 0o077, 0o277])
 def test_a_private_file_has_mode_0600(tmp_path: Path, umask: int) -> None:
-    new, old = tmp_path / "new", tmp_path / "old"
+    new = tmp_path / "new"
+    old = tmp_path / "old"
     old.write_bytes(b"old")
     old.chmod(0o644)
     before = os.umask(umask)
@@ -60,7 +61,8 @@ def test_only_one_of_several_writers_creates_a_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("wipe", [False, True])
 def test_wipe_overwrites_the_old_content(tmp_path: Path, wipe: bool) -> None:
-    path, old = tmp_path / "key", tmp_path / "old"
+    path = tmp_path / "key"
+    old = tmp_path / "old"
     private_files.replace(path, b"old secret")
     os.link(path, old)
     private_files.replace(path, b"new", wipe=wipe)
@@ -69,7 +71,9 @@ def test_wipe_overwrites_the_old_content(tmp_path: Path, wipe: bool) -> None:
 
 
 def test_only_regular_files_are_replaced(tmp_path: Path) -> None:
-    target, link, pipe = tmp_path / "target", tmp_path / "link", tmp_path / "pipe"
+    target = tmp_path / "target"
+    link = tmp_path / "link"
+    pipe = tmp_path / "pipe"
     target.write_bytes(b"of somebody else")
     link.symlink_to(target)
     os.mkfifo(pipe)
@@ -86,7 +90,8 @@ def test_only_regular_files_are_replaced(tmp_path: Path) -> None:
 
 def test_on_a_full_disk_the_old_file_is_kept_and_a_lock_works(tmp_path: Path) -> None:
     with disks.small(tmp_path / "disk", size="64k") as directory:
-        path, lock = directory / "key", FileLock(directory / "lock")
+        path = directory / "key"
+        lock = FileLock(directory / "lock")
         private_files.replace(path, b"old")
         lock.path.touch()
         disks.fill(directory / "ballast")
@@ -105,7 +110,8 @@ def test_a_write_is_atomic_and_durable(
     tmp_path: Path, write: Any, old: bytes | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The complete new file is synced while its name is still the old one's, so a crash leaves one of the two."""
-    path, synced = tmp_path / "key", list[tuple[int | str, bytes | None]]()
+    path = tmp_path / "key"
+    synced = list[tuple[int | str, bytes | None]]()
     if old:
         path.write_bytes(old)
 
@@ -138,7 +144,8 @@ def test_a_file_that_others_can_read_is_rejected(tmp_path: Path, monkeypatch: py
 
 
 async def test_only_one_holder_has_the_lock(tmp_path: Path) -> None:
-    shared, steps = [FileLock(tmp_path / "run" / "a.lock") for _ in range(3)], []
+    shared = [FileLock(tmp_path / "run" / "a.lock") for _ in range(3)]
+    steps = []
 
     async def take(lock: FileLock) -> None:
         async with lock.hold(clocks.SystemClock()):
@@ -151,7 +158,9 @@ async def test_only_one_holder_has_the_lock(tmp_path: Path) -> None:
 
 
 async def test_a_wait_for_a_lock_ends_at_its_timeout_or_with_the_release(tmp_path: Path) -> None:
-    holder, other, clock = FileLock(tmp_path / "a.lock"), FileLock(tmp_path / "a.lock"), ManualClock()
+    holder = FileLock(tmp_path / "a.lock")
+    other = FileLock(tmp_path / "a.lock")
+    clock = ManualClock()
     holder.acquire()
     thread = asyncio.create_task(asyncio.to_thread(other.acquire, wait=True))
     waiting = asyncio.create_task(other.hold(clock, timeout_s=10).__aenter__())

@@ -41,7 +41,11 @@ class Shop:
             shop: str
             number: int
 
-        self.bus, self.directory, self.sale, self.name, self.topic = bus, directory, Sale, names("list"), names("sales")
+        self.bus = bus
+        self.directory = directory
+        self.sale = Sale
+        self.name = names("list")
+        self.topic = names("sales")
         self.numbers: dict[str, list[int]] = {}
         self.failing_number: int | None = None
 
@@ -56,7 +60,8 @@ class Shop:
         return function(on=self.sale, name=self.name, tables={"numbers": list[int]}, **options)(append)
 
     def create_process(self, declared: AnyFunction) -> Process:
-        registry, topology = TypeRegistry([self.sale]), Topology([declared])
+        registry = TypeRegistry([self.sale])
+        topology = Topology([declared])
         return Process(name="test", data_dir=self.directory, registry=registry, bus=self.bus, topology=topology)
 
     @contextlib.asynccontextmanager
@@ -154,7 +159,8 @@ async def test_a_growth_that_ends_after_any_step_is_repeated(step: str, tmp_path
 async def test_a_dead_letter_from_before_the_growth_is_redriven(tmp_path: Path, names: naming.Names) -> None:
     async with buses.open_bus(buses.BusLocation("embedded:", tmp_path)) as bus:
         shop = Shop(bus, names, tmp_path)
-        before, after = shop.declare(retry=Retry(attempts_max=1)), shop.declare(key_by={shop.sale: "shop"})
+        before = shop.declare(retry=Retry(attempts_max=1))
+        after = shop.declare(key_by={shop.sale: "shop"})
         await bus.create_topics([TopicSpec(name=shop.topic, partitions=2)])
         shop.failing_number = 0
         await shop.publish(0, 2)
@@ -174,7 +180,8 @@ async def test_latest_skips_no_event_of_an_added_partition(
     bus_location: buses.BusLocation, names: naming.Names, tmp_path: Path
 ) -> None:
     async with buses.open_bus(bus_location) as bus:
-        shop, numbers = Shop(bus, names, tmp_path), list[int]()
+        shop = Shop(bus, names, tmp_path)
+        numbers = list[int]()
 
         @function(on=shop.sale, name=shop.name, start="latest")
         async def note(sale: Any, ctx: Context) -> None:

@@ -69,7 +69,8 @@ def declare(body: Callable[[Any], Any], *, is_plain: bool, **options: Any) -> An
 async def test_a_plain_handler_uses_tables_and_windows() -> None:
     @function(tables={"totals": int}, windows=HOURS)
     def add(event: Placed, ctx: SyncContext) -> Billed:
-        table, window = ctx.table("totals", int), ctx.window(HOURS)
+        table = ctx.table("totals", int)
+        window = ctx.window(HOURS)
         table.put("ada", table.get("ada", 0) + event.number)
         table.put(f"ada/{event.number}", 0)
         table.delete(f"ada/{event.number - 1}")
@@ -108,7 +109,8 @@ async def test_an_async_handler_below_a_plain_decorator_gets_the_async_context()
 
 
 async def test_a_thread_that_has_timed_out_changes_nothing_and_its_hook_sees_an_error() -> None:
-    released, ended = threading.Event(), threading.Event()
+    released = threading.Event()
+    ended = threading.Event()
     rejected: list[str] = []
 
     def transact(event: Placed, ctx: SyncContext) -> Iterator[None]:

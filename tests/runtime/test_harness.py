@@ -112,7 +112,8 @@ RETRY = Retry(attempts_max=100, backoff_s=0.1)
 
 @function(on=Order, emits=[Bill], tables=["texts"], retry=RETRY)
 async def single(order: Order, ctx: Context) -> None:
-    table, key = ctx.table("texts"), str(order.number)
+    table = ctx.table("texts")
+    key = str(order.number)
     table.put(key, [*await table.get(key, []), order.text])
     ctx.emit(Bill(number=order.number, text=order.text))
     if int(order.text) % 31 == 30 and ctx.attempt == 1:

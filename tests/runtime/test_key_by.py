@@ -103,7 +103,8 @@ async def test_the_documented_join_uses_the_rows_of_each_orders_moment(tmp_path:
     faults = Faults(seed=seed, duplicate=0.05, crash_after_outputs=0.02, rebalance=0.01)
     async with Harness(shop.bill, faults=faults) as harness:
         for number in range(60):
-            customer, currency = rng.choice("abcde"), rng.choice(["EUR", "USD", "CHF"])
+            customer = rng.choice("abcde")
+            currency = rng.choice(["EUR", "USD", "CHF"])
             if rng.random() < 0.5:
                 currencies[customer] = currency
                 await harness.publish(shop.Customer(customer=customer, currency=currency))

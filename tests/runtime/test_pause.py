@@ -62,8 +62,12 @@ class Shop:
             self.calls += 1
             self.totals[event.key] = total
 
-        self.bus, self.directory, self.function, self.name = bus, directory, count, count.name
-        self.types, self.topic = (Pay, Paid), names("pay")
+        self.bus = bus
+        self.directory = directory
+        self.function = count
+        self.name = count.name
+        self.types = (Pay, Paid)
+        self.topic = names("pay")
         self.calls = 0
         self.totals: dict[str, int] = {}
         self.windows: dict[str, int] = {}
@@ -275,7 +279,8 @@ async def test_a_rewind_that_fails_at_any_step_keeps_the_function_paused_until_i
         if failing.remaining == 0:
             raise errors.SixfoldError("killed")
 
-    shop, failing = Shop(bus, names, tmp_path), FailingBus(bus, commit=write)
+    shop = Shop(bus, names, tmp_path)
+    failing = FailingBus(bus, commit=write)
     async with shop.run():
         await shop.publish(3)
         await shop.wait_for(3, 3)
@@ -296,7 +301,9 @@ async def test_a_rewind_that_fails_at_any_step_keeps_the_function_paused_until_i
 async def test_a_worker_that_joins_in_the_middle_of_a_rewind_stops_neither(
     bus: Bus, names: naming.Names, tmp_path: Path
 ) -> None:
-    shop, has_checked, may_join = Shop(bus, names, tmp_path), asyncio.Event(), asyncio.Event()
+    shop = Shop(bus, names, tmp_path)
+    has_checked = asyncio.Event()
+    may_join = asyncio.Event()
     async with shop.run():
         await shop.publish(3)
         await shop.wait_for(3, 3)

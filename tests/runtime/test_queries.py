@@ -65,13 +65,15 @@ def create_client(harness: Harness) -> Client:
 
 async def test_a_client_finds_each_row_with_its_type_while_the_function_is_stopped() -> None:
     """Keys of events contain slashes too. Half of the rows have expired."""
-    rng, model = random.Random(1), dict[str, Decimal | None]()
+    rng = random.Random(1)
+    model = dict[str, Decimal | None]()
     clock = ManualClock()
     async with Harness(store, clock=clock) as harness:
         table = create_client(harness).table(store, "totals", Decimal)
         for number in range(60):
             owner = "/".join([*rng.choices(["a", "ab", "é", ""], k=rng.randrange(3)), str(number)])
-            row, ttl_s = owner + rng.choice(["", "/", "/x", "/x/y"]), rng.choice([None, 10])
+            row = owner + rng.choice(["", "/", "/x", "/x/y"])
+            ttl_s = rng.choice([None, 10])
             await harness.publish(Paid(owner=owner, row=row, cents=number, ttl_s=ttl_s))
             model[row] = None if ttl_s else Decimal(number) / 100
         await harness.until_idle()
@@ -145,7 +147,8 @@ async def test_a_wrong_name_type_or_key_is_rejected() -> None:
 
 async def test_a_client_reads_open_windows() -> None:
     async with Harness(total) as harness:
-        now_ms, hour_ms = clocks.now_ms(harness.clock), 3_600_000
+        now_ms = clocks.now_ms(harness.clock)
+        hour_ms = 3_600_000
         times_ms = (now_ms - hour_ms, now_ms - 1, now_ms)
         await harness.publish(*(Sold(shop=shop, at_ms=at_ms) for shop in ("a", "a/1", "ab") for at_ms in times_ms))
         await harness.until_idle()

@@ -70,7 +70,8 @@ async def handle_records(
     *records: tuple[Sequence[tuple[str, bytes | None]], bytes], on: Sequence[type[Event]]
 ) -> tuple[list[Any], ...]:
     """Events of these types, ids of their records, and errors of dead letters, for records on their topic."""
-    events, ids = [], []
+    events = []
+    ids = []
 
     @function(on=on)
     async def read(event: Event, ctx: Context) -> None:
@@ -109,7 +110,9 @@ async def test_a_function_reads_what_other_programs_write(
 
 async def test_a_field_of_a_newer_producer_is_ignored_and_a_wrong_one_is_named() -> None:
     """One bad record becomes a dead letter with the reason; the next one is handled."""
-    good, bad, short = {**PAID, "currency": "EUR"}, {**PAID, "cents": "250"}, {"cents": 1}
+    good = {**PAID, "currency": "EUR"}
+    bad = {**PAID, "cents": "250"}
+    short = {"cents": 1}
     values = [json.dumps(fields).encode() for fields in (bad, short, good)]
     events, _, errors = await handle_records(*(([], value) for value in (*values, b"{")), on=[Paid])
     assert events == [GOOD]

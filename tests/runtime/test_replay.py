@@ -196,7 +196,8 @@ async def test_replay_starts_unhandled_records_from_the_recorded_rows() -> None:
 async def test_a_recording_of_a_topic_is_compared_with_a_file(tmp_path: Path) -> None:
     async with Harness(summing(), allow_dead_letters=True) as harness:
         await deliver(harness, Paid(who="a", cents=5), Paid(who="a", cents=-1))
-        recorded, path = await record_function(harness, None), tmp_path / "expected.json"
+        recorded = await record_function(harness, None)
+        path = tmp_path / "expected.json"
     with pytest.raises(replay.ExpectationError, match="--expect"):
         await compare_replay(recorded, summing())
     result = await replay.replay(recorded, summing(), REGISTRY)
@@ -250,7 +251,8 @@ async def test_a_recording_with_its_schemas_can_be_written_and_read(tmp_path: Pa
 
 async def test_a_recording_that_does_not_fit_on_the_disk_leaves_no_file(tmp_path: Path) -> None:
     async with Harness(summing()) as harness:
-        recorded, path = await record_function(harness, summing()), tmp_path / "capture.ndjson"
+        recorded = await record_function(harness, summing())
+        path = tmp_path / "capture.ndjson"
 
     def on_full_disk(descriptor: int, mode: str) -> IO[Any]:
         os.close(descriptor)

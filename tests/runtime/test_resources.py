@@ -70,7 +70,8 @@ def build_openers(log: list[str]) -> dict[str, Opener]:
     async def connect(name: str, cls: Callable[[str], object]) -> object:
         return cls(name)
 
-    manager, async_manager = contextlib.contextmanager(generate), contextlib.asynccontextmanager(generate_async)
+    manager = contextlib.contextmanager(generate)
+    async_manager = contextlib.asynccontextmanager(generate_async)
     forms: dict[str, Callable[[str], object]] = {
         "class": Connection,
         "coroutine": functools.partial(connect, cls=Client),
@@ -99,7 +100,8 @@ def declare_idle(*openers: Opener) -> AnyFunction:
 async def test_each_form_opens_once_before_the_first_event_and_closes_in_reverse_after_the_last(tmp_path: Path) -> None:
     log: list[str] = []
     openers = build_openers(log)
-    entered, released = asyncio.Event(), asyncio.Event()
+    entered = asyncio.Event()
+    released = asyncio.Event()
 
     @function(resources=list(openers.values()))
     async def use(event: Used, ctx: Context) -> None:
@@ -184,7 +186,8 @@ async def test_a_stop_does_not_wait_for_an_opener() -> None:
         await asyncio.Event().wait()
 
     async with Harness() as harness:
-        process, functions = harness.process, [declare_idle(build_openers(log)["class"], wait)]
+        process = harness.process
+        functions = [declare_idle(build_openers(log)["class"], wait)]
         await run_functions(process, functions, stopping=process.stopping, ready=lambda: log.append("ready"))
         assert log == ["open class", "close class"]
 
@@ -212,7 +215,8 @@ async def test_a_close_that_fails_or_hangs_is_reported_and_the_others_are_closed
 
 
 async def test_a_resource_whose_task_group_fails_requests_a_new_process() -> None:
-    is_broken, reasons = asyncio.Event(), asyncio.Queue[str]()
+    is_broken = asyncio.Event()
+    reasons = asyncio.Queue[str]()
 
     async def keep_alive() -> None:
         await is_broken.wait()

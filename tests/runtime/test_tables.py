@@ -202,7 +202,8 @@ class Model:
         return Table("t", 0, self.tables, int, time_ms=self.time_ms)
 
     def write(self, table: Table[int]) -> None:
-        key, value = self.rng.choice(KEYS), self.rng.randrange(1000)
+        key = self.rng.choice(KEYS)
+        value = self.rng.randrange(1000)
         ttl_s = self.rng.choice([None, 1, 1, 4, 0])
         if ttl_s == 0:
             table.delete(key)
@@ -231,10 +232,13 @@ class Model:
             self.tables.mark_committed()
 
     async def handle_event(self) -> None:
-        table, rng = self.open(), self.rng
+        table = self.open()
+        rng = self.rng
         for _ in range(rng.randrange(5)):
             self.write(table)
-            key, after, limit = rng.choice(KEYS), rng.choice([None, None, *KEYS]), rng.choice([None, 0, 1, 1, 2, 3])
+            key = rng.choice(KEYS)
+            after = rng.choice([None, None, *KEYS])
+            limit = rng.choice([None, 0, 1, 1, 2, 3])
             assert await table.get(key) == dict(self.list_rows()).get(key)
             prefix = key[: rng.randrange(3)]
             expected = [row for row in self.list_rows() if row[0].startswith(prefix)]
@@ -286,7 +290,8 @@ async def test_scans_and_expiry_equal_a_model(seed: int, monkeypatch: pytest.Mon
 async def test_a_scan_does_not_read_deleted_rows_again() -> None:
     stored = StoredRows()
     stored.rows = {b"%04d" % number: b"\1" for number in range(300)}
-    tables, reads = Tables(stored), list[None]()
+    tables = Tables(stored)
+    reads = list[None]()
     stored.on_read = lambda: reads.append(None)
     for number in range(300):
         table: Table[int] = Table("t", 0, tables, int)

@@ -72,8 +72,10 @@ async def test_one_trace_contains_publishing_handling_and_emitting(traced_functi
     async with create_traced_harness(traced_function) as harness:
         await handle(harness, Order(number=1))
         (record,) = await harness.records("shop.bills")
-    (sent,), (processed,) = find_spans("send shop.orders"), find_spans("process shop.orders")
-    (created,), (own,) = find_spans("create shop.bills"), find_spans("of the user")
+    (sent,) = find_spans("send shop.orders")
+    (processed,) = find_spans("process shop.orders")
+    (created,) = find_spans("create shop.bills")
+    (own,) = find_spans("of the user")
     assert (sent.kind, processed.kind, created.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER, SpanKind.PRODUCER)
     for child, parent in ((processed, sent), (created, processed), (own, processed)):
         assert child.parent is not None

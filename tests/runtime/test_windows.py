@@ -115,7 +115,8 @@ class Model:
         return not is_inside and event.at_ms + round(self.spec.gap_s * 1000) <= self.closed_ms
 
     def _find_spans(self, event: Arrival) -> list[tuple[int, int]]:
-        spec, at_ms = self.spec, event.at_ms
+        spec = self.spec
+        at_ms = event.at_ms
         if isinstance(spec, Session):
             gap_ms = round(spec.gap_s * 1000)
             first_ms = last_ms = at_ms
@@ -149,7 +150,8 @@ each_kind = pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
 def generate_arrivals(rng: random.Random) -> list[Arrival]:
     """Live traffic with delays and wrong clocks, or an import that is nearly sorted. No two sets have the same sum."""
     is_import = rng.random() < 0.5
-    arrivals, origin_ms = [], NOW_MS
+    arrivals = []
+    origin_ms = NOW_MS
     for index in range(20):
         origin_ms += rng.choice([0, 0, 1] if is_import else [0, 1, 2, 3, 9])
         delay_ms = rng.choice([0, 1, 2, 5, 8, 13, 20, -7])
@@ -163,7 +165,8 @@ async def test_windows_agree_with_a_sequential_computation(spec: Spec) -> None:
     for seed in range(40):
         rng = random.Random(seed)
         spec = dataclasses.replace(spec, grace_s=rng.choice([0, 0.003, 0.015]))
-        partition, model = Partition(spec, limit=rng.choice([1, 2, 100])), Model(spec)
+        partition = Partition(spec, limit=rng.choice([1, 2, 100]))
+        model = Model(spec)
         arrivals = generate_arrivals(rng)
         for now_ms in range(NOW_MS, arrivals[-1].origin_ms + 50):
             model.tick(now_ms)
@@ -212,7 +215,9 @@ async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: i
         aggregates.append(LATE)
         aggregates[-1] = await ctx.window(spec).add(reading.meter, reading.at_ms, Decimal(reading.amount))
 
-    arrivals, model, expected = generate_arrivals(random.Random(seed)), Model(spec), []
+    arrivals = generate_arrivals(random.Random(seed))
+    model = Model(spec)
+    expected = []
     for now_ms in range(NOW_MS, arrivals[-1].origin_ms + 50):
         model.tick(now_ms)
         expected += [model.add(event) for event in arrivals if event.origin_ms == now_ms]
@@ -234,7 +239,8 @@ async def test_a_worker_agrees_with_a_sequential_computation(spec: Spec, seed: i
 async def test_stragglers_never_reopen_a_window_and_are_never_lost(spec: Spec) -> None:
     for seed in range(60):
         rng = random.Random(seed)
-        partition, accepted = Partition(spec), []
+        partition = Partition(spec)
+        accepted = []
         for event in generate_arrivals(rng):
             await partition.advance(event.origin_ms)
             try:

@@ -100,7 +100,8 @@ class Cloud:
     def __init__(self, system: System, stack: contextlib.AsyncExitStack) -> None:
         self.system = system
         self._stack = stack
-        self.call, self.iam = self.connect("lambda"), self.connect("iam")
+        self.call = self.connect("lambda")
+        self.iam = self.connect("iam")
         self.role = ""
 
     def connect(self, service: str, key: Mapping[str, str] | None = None) -> Client:

@@ -124,7 +124,8 @@ async def test_only_the_dead_letters_of_the_version_are_redriven_and_only_once(
     process: Process, bus: Bus, names: naming.Names
 ) -> None:
     function = await declare(bus, names("count"), await create_topic(bus, names("orders"), 4))
-    stable, failed = create_version(1, function), create_version(2, function)
+    stable = create_version(1, function)
+    failed = create_version(2, function)
     letters = [(failed, b"first"), (stable, b"old"), (failed, b"second")]
     await bus.publish([create_letter(function, version, value) for version, value in letters])
     forged = create_letter(function, failed)  # names a record of a topic that the version may not read
@@ -154,7 +155,8 @@ def test_the_counters_of_a_killed_worker_count_but_its_gauges_do_not() -> None:
     reports.add(create_report(2, 2, records=20, running=1))
     reports.add(create_report(3, 2, records=3))
     reports.add(create_report(4, 2, "new", records=7))
-    during, recent = reports.summarize("count", "old", 2), reports.summarize("count", "old")
+    during = reports.summarize("count", "old", 2)
+    recent = reports.summarize("count", "old")
     assert (during.records, during.running, recent.records) == (23, 0, 1023)
     assert reports.summarize("count", "new", 2).first_failures == 1, "a stuck run is a failure"
 

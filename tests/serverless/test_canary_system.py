@@ -56,7 +56,8 @@ async def run_canary(
     host: Host, names: naming.Names, statement: str, *, partitions: int = 3, first_used: int = 0, canary_s: int = 100
 ) -> Verdict:
     """Returns the verdict on a version whose handler is `statement`. It gets partition 0."""
-    bus, function = host.process.require_bus(), names("count")
+    bus = host.process.require_bus()
+    function = names("count")
     topic = await create_topic(bus, names("orders"), partitions)
     declarations = [Declaration(name=function, topics=(topic,))]
     stable, candidate = [
@@ -116,7 +117,9 @@ async def test_a_canary_without_events_is_untested(
 async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried_the_waiting_events(
     host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bus, clock, function = host.process.require_bus(), host.process.clock, names("count")
+    bus = host.process.require_bus()
+    clock = host.process.clock
+    function = names("count")
     topic = await create_topic(bus, names("orders"), 2)
     declarations = [Declaration(name=function, topics=(topic,))]
     stable, candidate = [
@@ -154,7 +157,8 @@ async def test_a_canary_does_not_pass_while_it_cannot_run_or_before_it_has_tried
 async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary(
     host: Host, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bus, function = host.process.require_bus(), names("count")
+    bus = host.process.require_bus()
+    function = names("count")
     topic = await create_topic(bus, names("orders"), 2)
     await bus.publish([NewRecord(topic, b"{}", partition=0)])
     start = f"start=datetime.datetime.fromtimestamp({host.process.clock.now() + 0.002}, datetime.UTC)"
@@ -172,7 +176,8 @@ async def test_events_before_the_start_of_a_function_do_not_hold_back_its_canary
 @pytest.mark.long
 @pytest.mark.integrity
 async def test_a_rollback_lets_a_call_end_that_outlasts_the_stop_timeout(host: Host, names: naming.Names) -> None:
-    bus, function = host.process.require_bus(), names("count")
+    bus = host.process.require_bus()
+    function = names("count")
     topic = await create_topic(bus, names("orders"), 2)
     await host.stop()
     host.variables["SIXFOLD_STOP_TIMEOUT"] = "0.1"

@@ -119,7 +119,9 @@ class Shop:
 
 @pytest.fixture
 async def shop(host: Host, names: naming.Names) -> AsyncIterator[Shop]:
-    bus, orders, counts = host.process.require_bus(), names("orders"), names("counts")
+    bus = host.process.require_bus()
+    orders = names("orders")
+    counts = names("counts")
     await bus.create_topics([TopicSpec(name=orders, partitions=PARTITIONS), TopicSpec(name=counts, partitions=1)])
     async with bus.assign([TopicPartition(counts, 0)]) as consumer:
         yield Shop(host, names("count"), orders, counts, consumer)
@@ -132,7 +134,8 @@ def read_parent(pid: int) -> int:
 @pytest.mark.integrity
 async def test_a_canary_and_then_a_new_version_take_over_partitions_with_their_state(shop: Shop) -> None:
     host = shop.host
-    first, second = await shop.publish_version("one", LATE_IMPORTS), await shop.publish_version("two")
+    first = await shop.publish_version("one", LATE_IMPORTS)
+    second = await shop.publish_version("two")
     await host.release(first)
     assert await shop.order() == ["one", "one", "one"]
     first_server = read_parent(await shop.wait_for_pid())
@@ -216,7 +219,8 @@ async def connect():
 async def test_the_old_workers_continue_while_the_new_ones_do_not_start(
     shop: Shop, prelude: str, options: str, reason: str
 ) -> None:
-    host, first = shop.host, await shop.publish_version("one")
+    host = shop.host
+    first = await shop.publish_version("one")
     await host.release(first)
     pid = await shop.wait_for_pid()
 
@@ -304,7 +308,8 @@ async def test_doctor_warns_of_a_group_delay_only_if_a_function_can_sleep(
 @pytest.mark.long
 @embedded_only
 async def test_a_deleted_application_leaves_no_process_status_or_data(shop: Shop) -> None:
-    host, version = shop.host, await shop.publish_version("one")
+    host = shop.host
+    version = await shop.publish_version("one")
     await host.release(version)
     server = read_parent(await shop.wait_for_pid())
     data_dir = host.process.data_dir / launch.DATA / version.application_id

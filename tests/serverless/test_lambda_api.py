@@ -23,7 +23,9 @@ from sixfold_functions.serverless.catalog import STORE, VERSIONS
 
 pytestmark = pytest.mark.slow
 
-INVALID, MISSING, CONFLICT = "InvalidParameterValueException", "ResourceNotFoundException", "ResourceConflictException"
+INVALID = "InvalidParameterValueException"
+MISSING = "ResourceNotFoundException"
+CONFLICT = "ResourceConflictException"
 DENIED = "AccessDeniedException"
 ARN = f"{PREFIX}function:orders"
 ORDERS = {"FunctionName": "orders"}
@@ -42,7 +44,8 @@ def allow(actions: str, resource: str = "*", **others: Any) -> dict[str, Any]:
 
 
 async def test_versions_are_immutable_and_published_only_after_a_change(cloud: Cloud) -> None:
-    call, environment = cloud.call, {"Variables": {"COLOR": "crimson"}}
+    call = cloud.call
+    environment = {"Variables": {"COLOR": "crimson"}}
     first = await cloud.create(Publish=True, Environment=environment)
     digest = base64.b64encode(hashlib.sha256(pack()).digest()).decode()
     assert (first["Version"], first["FunctionArn"], first["CodeSha256"]) == ("1", ARN, digest)

@@ -32,7 +32,8 @@ from sixfold_functions.shared import sandbox
 pytestmark = pytest.mark.slow
 ORDERS = {"FunctionName": "orders"}
 ARN = f"{PREFIX}function:orders"
-INVALID, THROTTLED = "InvalidParameterValueException", "TooManyRequestsException"
+INVALID = "InvalidParameterValueException"
+THROTTLED = "TooManyRequestsException"
 
 
 @pytest.fixture
@@ -149,7 +150,8 @@ async def test_without_bubblewrap_each_execution_environment_has_its_own_home(
 
 
 async def test_reserved_concurrency_holds_for_calls_events_and_mappings(cloud: Cloud) -> None:
-    call, system = cloud.call, cloud.system
+    call = cloud.call
+    system = cloud.system
     await create_two_versions(cloud)
     await system.bus.create_topics([TopicSpec(name="orders", partitions=1)])
     await call("put_function_concurrency", **ORDERS, ReservedConcurrentExecutions=1)
@@ -249,7 +251,8 @@ async def count(asked: Asked, ctx: Context) -> None: ...
 
 
 async def test_a_released_application_can_be_read_and_invoked_but_not_changed(cloud: Cloud) -> None:
-    call, catalog = cloud.call, hosts.Host(cloud.system.process, "")
+    call = cloud.call
+    catalog = hosts.Host(cloud.system.process, "")
     await cloud.system.bus.create_topics([TopicSpec(name="greeted", partitions=1)])
     declarations = [Declaration(name=name, topics=("asked",)) for name in ("greet", "count")]
     await catalog.move_alias(await catalog.publish_version(MODULE, declarations))

@@ -110,7 +110,9 @@ def is_rejected(operation: str, path: tuple[str, ...], value: Any) -> bool:
 
 async def create_resources(cloud: Cloud) -> dict[str, dict[str, Any]]:
     """Returns a plain request for each operation."""
-    call, orders, source = cloud.call, {"FunctionName": "orders"}, {"StartingPosition": "LATEST"}
+    call = cloud.call
+    orders = {"FunctionName": "orders"}
+    source = {"StartingPosition": "LATEST"}
     await cloud.system.bus.create_topics(
         [TopicSpec(name=name, partitions=1) for name in ("orders", "returns", "refunds")]
     )

@@ -105,7 +105,8 @@ async def release(process: Process, name: str, manifest: Manifest, function_name
 
 
 async def test_a_manifest_cannot_take_what_belongs_to_others(process: Process) -> None:
-    placed, billed = stored_types.describe(Placed), stored_types.describe(Billed)
+    placed = stored_types.describe(Placed)
+    billed = stored_types.describe(Billed)
     functions = stored_functions.describe([bill, audit])
     await release(process, "shop", Manifest(stored_types=(placed, billed), stored_functions=functions[:1]), "bill")
     forged_types = (

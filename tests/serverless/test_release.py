@@ -217,7 +217,9 @@ class Repository:
     """A repository whose pipeline releases its `app.py`."""
 
     def __init__(self, sixfold: Sixfold, home: Path, name: str) -> None:
-        self.sixfold, self.name, self._git = sixfold, name, Git(home, sixfold.data_dir)
+        self.sixfold = sixfold
+        self.name = name
+        self._git = Git(home, sixfold.data_dir)
         url = sixfold.json("git", "create", name)["clone_url"]
         self._directory = asyncio.run(self._git.create_working_copy(name, url))
 
@@ -304,7 +306,8 @@ def test_latest_is_the_moment_of_the_command(sixfold: Sixfold, tmp_path: Path) -
 def test_a_pipeline_shows_its_canary_waits_for_another_release_and_undoes_it_at_a_stop(
     sixfold: Sixfold, tmp_path: Path
 ) -> None:
-    site, project = Repository(sixfold, tmp_path, "site"), Project(sixfold, tmp_path / "local" / "site")
+    site = Repository(sixfold, tmp_path, "site")
+    project = Project(sixfold, tmp_path / "local" / "site")
     assert site.follow(site.push(systems.format_app("site", "one")))[0] == "Succeeded"
     status, summary = site.follow(site.push("import no_such_package"))
     assert (status, "no_such_package" in summary) == ("Failed", True)

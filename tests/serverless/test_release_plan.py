@@ -47,7 +47,8 @@ def apply(catalog: Catalog, *updates: Change) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_rollbacks_go_back_like_a_stack_and_the_history_stays_bounded(seed: int) -> None:
-    generator, catalog = random.Random(seed), Catalog()
+    generator = random.Random(seed)
+    catalog = Catalog()
     apply(catalog, APPLICATIONS.put("shop", Application(name="shop", id="a", kind="module", created_at_ms=0)))
     stack: list[int] = []
     for time_ms in range(200):

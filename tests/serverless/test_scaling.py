@@ -37,15 +37,18 @@ class History(NamedTuple):
 def simulate(workers: Workers, rates: Callable[[int], list[float]], seconds: int, seed: int = 0) -> History:
     """`rates` returns the mean events per second of each partition. Each change of workers stops all of them."""
     rng = random.Random(seed)
-    scaler, history = Scaler(workers, 1, 0.0), History([], [])
+    scaler = Scaler(workers, 1, 0.0)
+    history = History([], [])
     queues: list[deque[int]] = [deque() for _ in rates(0)]
     resumes_s = 0
     for now_s in range(seconds):
         for queue, rate in zip(queues, rates(now_s), strict=True):
             queue.extend([now_s] * int(rate * rng.uniform(0.5, 1.5) + rng.random()))
-        count, loads = scaler.count, []
+        count = scaler.count
+        loads = []
         for index in range(count if now_s >= resumes_s else 0):
-            owned, handled = queues[index::count], 0
+            owned = queues[index::count]
+            handled = 0
             while handled < CAPACITY and any(owned):
                 min(filter(None, owned), key=lambda queue: queue[0]).popleft()
                 handled += 1
@@ -126,7 +129,8 @@ async def stepping(job: Job, run: Run) -> None:
 
 
 async def collect_loads(functions: list[AnyFunction], numbers: list[int], directory: Any) -> list[Load]:
-    clock, loads = simulation.VirtualClock(), list[Load]()
+    clock = simulation.VirtualClock()
+    loads = list[Load]()
 
     async def add(load: Load) -> None:
         loads.append(load)

@@ -166,10 +166,13 @@ class TaskWorker:
         on_change: Any,
         on_load: Any,
     ) -> None:
-        self.spec, self.slot = spec, slot
+        self.spec = spec
+        self.slot = slot
         self.load: Load | None = None
         self.is_running = self.has_been_ready = self.is_retired = self.has_ended = False
-        self._system, self._on_change, self._on_load = system, on_change, on_load
+        self._system = system
+        self._on_change = on_change
+        self._on_load = on_load
         self._stopping = asyncio.Event()
         self.task = asyncio.create_task(self._run())
         system.workers.append(self)
@@ -308,7 +311,8 @@ class System:
 
     def expect(self, after_s: float, late_s: float = LATE_S) -> str:
         """Returns the name of a new job that must be finished in `after_s`."""
-        name, due_s = f"job {len(self.expected_s)}", self.clock.now() + after_s
+        name = f"job {len(self.expected_s)}"
+        due_s = self.clock.now() + after_s
         self.expected_s[name] = (due_s, due_s + late_s)
         return name
 

@@ -71,7 +71,10 @@ class SimulatedPartition:
         self.waiting: deque[float] = deque()
         self.free_s = self.finished_s = self.duration_sum_s = 0.0
         self.attempt = 1
-        self._rate, self._behavior, self._outage, self._rng = rate, behavior, outage, rng
+        self._rate = rate
+        self._behavior = behavior
+        self._outage = outage
+        self._rng = rng
         self._arrival_s = rng.expovariate(rate)
         self._duration_s = self._draw_duration_s()
         self._fate = rng.random()
@@ -105,7 +108,9 @@ class SimulatedPartition:
             self.counts["dead_letters"] += 1
         self.counts["records"] += 1
         self.waiting.popleft()
-        self.attempt, self._fate, self.finished_s = 1, self._rng.random(), self.free_s
+        self.attempt = 1
+        self._fate = self._rng.random()
+        self.finished_s = self.free_s
 
 
 def take_sample(partitions: Sequence[SimulatedPartition], now_s: float) -> Sample:
@@ -125,7 +130,9 @@ def take_sample(partitions: Sequence[SimulatedPartition], now_s: float) -> Sampl
 
 def simulate(scenario: Scenario, seed: int) -> float | None:
     """Returns the time of the rollback; infinity if the canary is untested, and None if it has passed."""
-    rng, judge, trial = random.Random(seed), Judge(), Trial(CANARY_S, CanaryTime(), timeout_s=60)
+    rng = random.Random(seed)
+    judge = Judge()
+    trial = Trial(CANARY_S, CanaryTime(), timeout_s=60)
     past = [SimulatedPartition(rate, scenario.stable, (0, 0), rng) for rate in scenario.rates]
     for partition in past:
         partition.advance(max(PAST_S, 20 * scenario.stable.duration_s))
@@ -155,7 +162,9 @@ def simulate(scenario: Scenario, seed: int) -> float | None:
     return math.inf if trial.time.missing else None
 
 
-HOT, COLD, ALONE = (60.0, *(2.0,) * 5), (0.5, *(10.0,) * 5), (20.0,)
+HOT = (60.0, *(2.0,) * 5)
+COLD = (0.5, *(10.0,) * 5)
+ALONE = (20.0,)
 EQUAL = {
     "flaky": Scenario(Behavior(flaky_rate=0.05)),
     "flaky, one partition": Scenario(Behavior(flaky_rate=0.05), rates=ALONE),

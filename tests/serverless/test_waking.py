@@ -40,7 +40,9 @@ class Sleeper:
     """A released function with two partitions, which answers each event."""
 
     def __init__(self, host: Host, name: str) -> None:
-        self.host, self.name, self.bus = host, name, host.process.require_bus()
+        self.host = host
+        self.name = name
+        self.bus = host.process.require_bus()
 
     async def request(self, label: str, partition: int = 0, **times_s: float) -> None:
         value = json.dumps({"label": label, **times_s}).encode()
@@ -95,7 +97,8 @@ async def test_a_function_misses_nothing_that_happens_while_the_host_is_down(sle
 @pytest.mark.long
 @pytest.mark.parametrize("bus_location", ["kafka"], indirect=True)
 async def test_transaction_markers_are_committed_and_cause_no_further_wakes(sleeper: Sleeper) -> None:
-    topic, before = f"{sleeper.name}.asked", await sleeper.wait_for_sleep()
+    topic = f"{sleeper.name}.asked"
+    before = await sleeper.wait_for_sleep()
     source = TopicPartition(f"{sleeper.name}.answered", 0)
     async with sleeper.bus.assign([source], group=f"{sleeper.name}.writer") as writer:
         record = NewRecord(topic, b'{"label":"atomic"}', partition=0)

@@ -39,9 +39,12 @@ def main() -> int:
     plans = [Plan(seed, args.mutation) for seed in range(args.first, args.first + args.seeds)]
     _print(f"{args.seeds:,} seeds from {args.first}, mutation {args.mutation or 'none'}")
     clock = clocks.SystemClock()
-    started_s, violated = clock.monotonic(), None
+    started_s = clock.monotonic()
+    violated = None
     runs = appends = acknowledged = 0
-    virtual_s, hits, hit_runs = 0.0, Counter[str](), Counter[str]()
+    virtual_s = 0.0
+    hits = Counter[str]()
+    hit_runs = Counter[str]()
     for outcome in _run_all(plans, args.processes, clock):
         runs += 1
         appends += outcome.appends

@@ -138,7 +138,8 @@ class Backups:
         self._upload(backup)
         truth = [batch for _, batch in sorted(committed.items())]
         self._compare(truth, list(backup.read_batches()))
-        first_ms, latest_ms = truth[0].committed_at_ms, backup.latest_ms
+        first_ms = truth[0].committed_at_ms
+        latest_ms = backup.latest_ms
         first_ms = min(first_ms, latest_ms)  # a shortened life may store all within its first millisecond: none is sure
         for at_ms, backed_up_lsn in self._restorable.items():
             point = _truth_at(truth, at_ms)

@@ -62,7 +62,8 @@ class Checker:
             self._check_log_start(node)
 
     def _check_log_start(self, node: str) -> None:
-        storage_node, needed_lsn = self._world.nodes.get(node), self.needed_lsn()
+        storage_node = self._world.nodes.get(node)
+        needed_lsn = self.needed_lsn()
         if storage_node is not None and storage_node.compacted_lsn > needed_lsn:
             raise ViolationError(
                 "I9",
@@ -70,7 +71,8 @@ class Checker:
             )
 
     def _check_durable(self, writer: Writer) -> None:
-        key, lsn = (writer.name, writer.recovery.epoch), writer.tracker.durable_lsn
+        key = (writer.name, writer.recovery.epoch)
+        lsn = writer.tracker.durable_lsn
         before = self._durable.get(key, 0)
         if lsn < before:
             raise ViolationError("I2", f"{writer.name} has LSN {lsn} durable, it had {before} before")
@@ -85,7 +87,8 @@ class Checker:
 
     def _check_epoch_start(self, writer: Writer) -> None:
         assert writer.recovery.epoch_start is not None
-        epoch, start_lsn = writer.recovery.epoch, writer.recovery.epoch_start.durable_lsn
+        epoch = writer.recovery.epoch
+        start_lsn = writer.recovery.epoch_start.durable_lsn
         earlier = max((lsn for ack_epoch, lsn in self._acknowledged.items() if ack_epoch < epoch), default=0)
         if start_lsn < earlier:
             raise ViolationError("I2", f"{writer.name} begins at LSN {start_lsn}, LSN {earlier} had been acknowledged")
@@ -108,7 +111,8 @@ class Checker:
 
     def _check_committed(self, node: str) -> None:
         storage_node = self._world.nodes[node]
-        commit_lsn, before = storage_node.acceptor.commit_lsn, self._compared_lsns.get(node, 0)
+        commit_lsn = storage_node.acceptor.commit_lsn
+        before = self._compared_lsns.get(node, 0)
         if commit_lsn == before:
             return
         compared_lsn = max(min(before, commit_lsn), storage_node.compacted_lsn)

@@ -50,7 +50,8 @@ class Gossips:
         self._sessions: dict[str, _GossipSession] = {}
 
     def _get_session(self, name: str) -> _GossipSession:
-        node, session = self._world.nodes[name], self._sessions.get(name)
+        node = self._world.nodes[name]
+        session = self._sessions.get(name)
         if session is None or session.node is not node:
             peers = [member for member in node.acceptor.membership.members if member != name]
             session = self._sessions[name] = _GossipSession(
@@ -89,7 +90,8 @@ class Gossips:
 
     def _fetch_parallel(self, session: _GossipSession, request: PeerRequest, reachable: Collection[str]) -> None:
         """Parts of it of any peers, whose replies come in any order, and some of them late."""
-        rng, status = self._world.rng, None
+        rng = self._world.rng
+        status = None
         peers = [member for member in session.node.acceptor.membership.members if member != session.node.acceptor.node]
         least = request.records // PARTS  # each reply costs much, however many records are in it
         parts = list(range(request.first_lsn, request.first_lsn + request.records, rng.randint(3, 8) + least))
@@ -103,7 +105,8 @@ class Gossips:
                 continue
             self._world.hits["much asked of several nodes"] += 1
             self._apply_reply(session, response)
-            status, request = response.status, request._replace(peer=response.node)
+            status = response.status
+            request = request._replace(peer=response.node)
         session.plan.on_reply(request, status, self._summarize(session.node))
 
     @staticmethod
@@ -128,7 +131,8 @@ class Gossips:
 
     def _apply_reply(self, session: _GossipSession, reply: VolumeReadReplied) -> bool:
         """Let the node take a reply. False where its disk fails."""
-        world, node = self._world, session.node
+        world = self._world
+        node = session.node
         try:
             ack = node.apply_from_peer(self.to_events(reply, node.decode_batches(reply), self._summarize(node)))
         except disk.LogError as error:
@@ -151,7 +155,8 @@ class Gossips:
         for node_disk in world.disks.values():
             node_disk.heal()
         ends: set[tuple[int, int]] = set()
-        reached, until = 0, world.clock.seconds + LEVEL_S
+        reached = 0
+        until = world.clock.seconds + LEVEL_S
         while world.clock.seconds < until:
             world.start_all()
             world.deliver_all()
@@ -167,7 +172,8 @@ class Gossips:
             if all(acceptor.log_epoch < newest for acceptor in acceptors):
                 return
             if (together := sum(acceptor.prefix.complete_lsn for acceptor in acceptors)) > reached:
-                reached, until = together, world.clock.seconds + LEVEL_S
+                reached = together
+                until = world.clock.seconds + LEVEL_S
             ends = {(acceptor.log_epoch, acceptor.prefix.complete_lsn) for acceptor in acceptors}
             if len(ends) == 1:
                 world.hits["level without a writer"] += 1

@@ -39,11 +39,13 @@ LOST_MAX = 2
 """Nodes that may be without what they once acknowledged: any three of the four others still meet every write quorum."""
 SEGMENT_BYTES = (3_000, 6_000, 16_000)
 """Two checkpoints and some frames at least; a log of one segment would be read back whole at each start."""
-TRIMMED_EVERY, TRIMMED_FIRST = 4, 2
+TRIMMED_EVERY = 4
+TRIMMED_FIRST = 2
 """One life of so many, from this one on, is of a log whose user gives up the oldest records."""
 LINKS_PERIOD = 2 * TRIMMED_EVERY
 """Of so many seeds, the first half have links."""
-TRIM_STEP, TRIM_KEPT = 40, 10
+TRIM_STEP = 40
+TRIM_KEPT = 10
 """Once nobody reads so many records, all but the last of them are given up."""
 
 
@@ -59,7 +61,8 @@ class Trims:
         broken = world.on_writer_created
 
         def configure_writer(writer: Writer) -> None:
-            writer.redo.low_water, writer.redo.retention_limits = self._low_water, self._retention_limits
+            writer.redo.low_water = self._low_water
+            writer.redo.retention_limits = self._retention_limits
             broken(writer)
 
         world.on_writer_created = configure_writer
@@ -88,7 +91,8 @@ class Simulation:
             registry=decoding.registry_for_seed(plan.seed),
             has_links=plan.seed % LINKS_PERIOD < LINKS_PERIOD // 2,
         )
-        self.world.on_node_started, self.world.on_writer_created = mutation.node, mutation.writer
+        self.world.on_node_started = mutation.node
+        self.world.on_writer_created = mutation.writer
         self.world.on_node_opening = mutation.opening
         for node in self.world.nodes.values():
             mutation.node(node)
@@ -144,7 +148,8 @@ class Simulation:
         self.writers.append(self._new_writer("w0"))
         self._stabilize("the first writer")
         self.world.unreliable = self._rng.choice([0.0, 0.01, 0.05])
-        started_s, step = self.world.clock.seconds, 0
+        started_s = self.world.clock.seconds
+        step = 0
         happenings = [happening for _, happening in self._weighted]
         weights = list(itertools.accumulate(weight for weight, _ in self._weighted))
         while self._goes_on(step, self.world.clock.seconds - started_s):
@@ -170,7 +175,8 @@ class Simulation:
         self._rng.seed(self._plan.seed << 24 | step)
 
     def _new_writer(self, name: str) -> Writer:
-        skew_s, rate = self._rng.uniform(-5, 5), self._rng.choice([0.9, 1.0, 1.1])
+        skew_s = self._rng.uniform(-5, 5)
+        rate = self._rng.choice([0.9, 1.0, 1.1])
         self.world.hits["clock that is wrong"] += 1
         hint = None  # what was announced last
         if self._rng.random() < 0.3:
@@ -330,7 +336,8 @@ class Simulation:
         scrub_any(self.world, self._reached_by)
 
     def replace(self) -> None:
-        writer, may_burn = self._writer, self._may_lose()
+        writer = self._writer
+        may_burn = self._may_lose()
         members = writer.membership.members
         node = self._rng.choice([node for node in self.world.down if node in members] or members)
         if writer.replace(node):
@@ -360,7 +367,8 @@ class Simulation:
 
     def clear_faults(self) -> None:
         """All faults pass, and no writer is there."""
-        self.world.unreliable, self._away = 0.0, []
+        self.world.unreliable = 0.0
+        self._away = []
         self.gossips.converge()
         self.checker.check(self.writers[-4:])
         self.world.start_all()
@@ -435,7 +443,9 @@ def simulate(plan: Plan) -> Outcome:
 def shorten(outcome: Outcome, *, runs_max: int = 200) -> Outcome:
     """A life that breaks the same invariant with as many of its steps left out as `runs_max` tries find."""
     steps = len(outcome.steps)
-    remaining, size, runs = list(range(1, steps + 1)), max(steps // 2, 1), 0
+    remaining = list(range(1, steps + 1))
+    size = max(steps // 2, 1)
+    runs = 0
     while size and runs < runs_max:
         start = 0
         while start < len(remaining) and runs < runs_max:
@@ -444,7 +454,8 @@ def shorten(outcome: Outcome, *, runs_max: int = 200) -> Outcome:
             left_out = frozenset(range(1, steps + 1)) - frozenset(fewer)
             tried = simulate(dataclasses.replace(outcome.plan, left_out=left_out, steps=steps))
             if tried.violation and tried.invariant == outcome.invariant:
-                outcome, remaining = tried, [step for step in fewer if step <= len(tried.steps)]
+                outcome = tried
+                remaining = [step for step in fewer if step <= len(tried.steps)]
             else:
                 start += size
         size //= 2

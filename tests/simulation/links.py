@@ -48,13 +48,15 @@ class Link:
 
     def cut(self) -> None:
         """Closes it. Each stream loses a tail of any length."""
-        self._is_cut, self.is_stalled = True, False
+        self._is_cut = True
+        self.is_stalled = False
         for stream in (self.unsent, self._responses):
             del stream[self._world.rng.randint(0, len(stream)) :]
 
     def deliver(self, *, whole: bool) -> None:
         """The node reads, stores the complete frames, and responds."""
-        world, node = self._world, self._process
+        world = self._world
+        node = self._process
         if world.nodes.get(self.name) is not node:
             self.unsent.clear()
         if not (frames := self._frame_reader.feed(self._take(self.unsent, whole=whole))):

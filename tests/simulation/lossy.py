@@ -42,7 +42,8 @@ class _Inode:
         for start, end in self.dirty:
             self._put(start, min(end, len(self.content)))
         self.synced += bytes(len(self.content) - len(self.synced))
-        self.dirty, self.cut_at = [], None
+        self.dirty = []
+        self.cut_at = None
 
     def _put(self, start: int, end: int) -> None:
         self.synced += bytes(max(start - len(self.synced), 0))
@@ -53,13 +54,16 @@ class _Inode:
         if self.cut_at is not None and rng.random() < 0.5:
             del self.synced[self.cut_at :]
         size = max(len(self.synced), rng.choice([0, rng.randint(0, len(self.content)), len(self.content)]))
-        sector_bytes, share = rng.choice(SECTOR_BYTES), rng.choice([0.0, 0.5, 0.9, 1.0])
+        sector_bytes = rng.choice(SECTOR_BYTES)
+        share = rng.choice([0.0, 0.5, 0.9, 1.0])
         for start, end in self.dirty:
             for first in range(start - start % sector_bytes, end, sector_bytes):
                 if rng.random() < share:
                     self._put(max(first, start), min(first + sector_bytes, end))
         self.synced = self.synced[:size].ljust(size, b"\0")
-        self.content, self.dirty, self.cut_at = bytearray(self.synced), [], None
+        self.content = bytearray(self.synced)
+        self.dirty = []
+        self.cut_at = None
 
 
 class LossyFile:
@@ -75,7 +79,9 @@ class LossyFile:
 
     def write_at(self, position: int, data: bytes) -> None:
         self._disk.before()
-        room, inode, size = self._disk.room_bytes, self._inode, self.size()
+        room = self._disk.room_bytes
+        inode = self._inode
+        size = self.size()
         written = data if room is None else data[: size - position + room]
         inode.content[position : position + len(written)] = written
         inode.wrote(position, position + len(written))
@@ -193,7 +199,9 @@ class LossyDisk:
 
     def heal(self) -> None:
         """There is room, and syncs do not fail."""
-        self.room_bytes, self.sync_error, self.sync_errors = None, None, []
+        self.room_bytes = None
+        self.sync_error = None
+        self.sync_errors = []
 
     def end_process(self) -> None:
         """Locks end with the process that held them; what was written stays readable. Errors were its own, a successor has none."""
@@ -222,7 +230,8 @@ class LossyDisk:
     def write(self, path: Path, content: bytes) -> None:
         """Have a file that lies on the disk."""
         inode = self._inodes[str(path)] = self._durable_names[str(path)] = _Inode()
-        inode.content, inode.synced = bytearray(content), bytearray(content)
+        inode.content = bytearray(content)
+        inode.synced = bytearray(content)
 
     def size(self, path: Path) -> int:
         return len(self._inodes[str(path)].content)

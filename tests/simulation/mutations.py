@@ -38,7 +38,8 @@ class Mutation:
 
 
 def _obeys_anyone(node: StorageNode) -> None:
-    acceptor, apply = node.acceptor, node.acceptor.apply
+    acceptor = node.acceptor
+    apply = node.acceptor.apply
 
     def apply_in_any_epoch(event: Redo, location: Any) -> bool:
         return apply(msgspec.structs.replace(event, epoch=max(event.epoch, acceptor.epoch)), location)
@@ -47,8 +48,10 @@ def _obeys_anyone(node: StorageNode) -> None:
 
 
 def _believes_anyone(writer: Writer) -> None:
-    tracker, recovered = writer.tracker, writer.recovery
-    on_ack, recovery_on_ack = tracker.on_ack, recovered.on_ack
+    tracker = writer.tracker
+    recovered = writer.recovery
+    on_ack = tracker.on_ack
+    recovery_on_ack = recovered.on_ack
 
     def as_ours(ack: VolumeNodeAcknowledged) -> VolumeNodeAcknowledged:
         if recovered.state is not recovery.RecoveryState.ESTABLISHED or ack.epoch < recovered.epoch:
@@ -126,10 +129,12 @@ def _responds_if(condition: Callable[[Acceptor[Any], VolumeRedoBatch], bool]) ->
     """A node also responds that it has a batch if `condition` holds."""
 
     def mutate(node: StorageNode) -> None:
-        acceptor, consume_frames = node.acceptor, node.consume_frames
+        acceptor = node.acceptor
+        consume_frames = node.consume_frames
 
         def consume_and_respond(frames: Sequence[link.Frame]) -> bytes | None:
-            response, batch = consume_frames(frames), frames[-1].header
+            response = consume_frames(frames)
+            batch = frames[-1].header
             if response is None and condition(acceptor, batch):
                 consistent_lsn = max(batch.consistency_points, default=0)
                 last_lsn = batch.backlink_lsn + len(batch.payloads)
@@ -142,7 +147,8 @@ def _responds_if(condition: Callable[[Acceptor[Any], VolumeRedoBatch], bool]) ->
 
 
 def _counts_responses_of_any_epoch(writer: Writer) -> None:
-    tracker, on_response = writer.tracker, writer.tracker.on_response
+    tracker = writer.tracker
+    on_response = writer.tracker.on_response
 
     def count(node: str, response: link.Response) -> bool:
         return on_response(node, msgspec.structs.replace(response, epoch=tracker.epoch))
@@ -151,7 +157,9 @@ def _counts_responses_of_any_epoch(writer: Writer) -> None:
 
 
 def _counts_responses_of_joining_nodes(writer: Writer) -> None:
-    tracker, on_response, router = writer.tracker, writer.tracker.on_response, writer.links.router
+    tracker = writer.tracker
+    on_response = writer.tracker.on_response
+    router = writer.links.router
 
     def admit_by_response(node: str, response: link.Response) -> bool:
         if node in tracker.acks:
@@ -163,7 +171,8 @@ def _counts_responses_of_joining_nodes(writer: Writer) -> None:
 
 
 def _counts_responses_in_one_set(writer: Writer) -> None:
-    tracker, on_response = writer.tracker, writer.tracker.on_response
+    tracker = writer.tracker
+    on_response = writer.tracker.on_response
 
     def on_response_in_one_set(node: str, response: link.Response) -> bool:
         with mock.patch.object(tracker, "_sets", tracker.membership.quorum_sets[:1]):
@@ -173,7 +182,8 @@ def _counts_responses_in_one_set(writer: Writer) -> None:
 
 
 def _publishes_before_durable(writer: Writer) -> None:
-    router, tick = writer.links.router, writer.links.router.tick
+    router = writer.links.router
+    tick = writer.links.router.tick
     router.tick = lambda durable_lsn, durable_at_ms: tick(writer.sequencer.last_lsn, durable_at_ms)  # type: ignore[method-assign]
 
 

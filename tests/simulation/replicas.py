@@ -60,7 +60,8 @@ class Follower:
 
     def receive_redo(self, count: int) -> None:
         """The next records of the partition."""
-        log, dropped = self._world.partitions[self.node], self._world.dropped[self.node]
+        log = self._world.partitions[self.node]
+        dropped = self._world.dropped[self.node]
         first = min(max(self._position - dropped, 0), len(log))
         for record in log[first : first + count]:
             event = self._world.registry.decode(record.value, record.headers)
@@ -159,7 +160,8 @@ class Replicas:
         while (data := self._checker.durable_record(len(self._states))) is not None:
             self._states.append(_next(self._states[-1], data))
         for follower in self._followers:
-            name, core = follower.name, follower.core
+            name = follower.name
+            core = follower.core
             if core.diverged:
                 raise ViolationError("I4", f"{name} stopped: {core.diverged}")
             if core.delivered_lsn > self._checker.durable_lsn:

@@ -34,7 +34,8 @@ link stalled, stream of a link split""".replace("\n", " ").split(", ")
 def test_runs_keep_all_invariants_and_every_fault_happens_in_them() -> None:
     """A few of the seeds that `make simulate` runs."""
     hits: Counter[str] = Counter()
-    acknowledged, seeds = 0, range(12)
+    acknowledged = 0
+    seeds = range(12)
     for seed in seeds:
         outcome = life.simulate(Plan(seed))
         assert outcome.violation == ""

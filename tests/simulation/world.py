@@ -58,10 +58,12 @@ class World:
         self.rng = random.Random(seed)
         self.segment_bytes_max = segment_bytes_max
         self.registry = registry
-        self.clock, self.quorum = StillClock(), quorum
+        self.clock = StillClock()
+        self.quorum = quorum
         self.unreliable = 0.0
         """Chance that a record to one node is lost; the same again that it is overtaken, and that it comes twice."""
-        self._honest_disks, self._seed = honest_disks, seed
+        self._honest_disks = honest_disks
+        self._seed = seed
         self.disks: dict[str, LossyDisk] = {}
         self.partitions: dict[str, list[Record]] = {}
         self.dropped: dict[str, int] = {}
@@ -128,7 +130,8 @@ class World:
             if node_placement.node not in self.placements:
                 self.placements[node_placement.node] = node_placement
                 self.disks[node_placement.node] = LossyDisk(honest=self._honest_disks)
-                self.partitions[node_placement.node], self.dropped[node_placement.node] = [], 0
+                self.partitions[node_placement.node] = []
+                self.dropped[node_placement.node] = 0
                 self.start(node_placement.node)
 
     def start(self, node: str) -> None:
@@ -254,7 +257,8 @@ class World:
                 self._store(name, batch, late=False)
 
     def _store(self, name: str, batch: EncodedBatch, *, late: bool) -> None:
-        log, dropped = self.partitions[name], self.dropped[name]
+        log = self.partitions[name]
+        dropped = self.dropped[name]
         record = Record(
             topic="volume.redo",
             partition=self.placements[name].partition,
@@ -276,7 +280,8 @@ class World:
     def lose_tail(self, node: str) -> None:
         """The node's broker crashes and forgets what the node has not read."""
         if node in self.nodes:
-            log, read = self.partitions[node], max(self.nodes[node].position - self.dropped[node], 0)
+            log = self.partitions[node]
+            read = max(self.nodes[node].position - self.dropped[node], 0)
             self.hits["tail of a partition lost"] += len(log) > read
             del log[read:]
 

@@ -293,7 +293,8 @@ class Writer:
 
 def is_at_rest(world: World, writer: Writer) -> bool:
     """Whether all that runs is level, and knows it: nothing more would come of waiting."""
-    members, lsn = writer.membership.members, writer.tracker.durable_lsn
+    members = writer.membership.members
+    lsn = writer.tracker.durable_lsn
     idle = writer.read == len(world.acks) and not writer.plan.list_nodes() and not writer.sequencer.list_unfinished()
     return (
         writer.established

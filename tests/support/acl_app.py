@@ -53,7 +53,8 @@ def define(topic: str, event_format: Any = "json") -> Any:
 
 
 def add(name: str, handler: Any, event_format: Any = "json", **options: Any) -> AnyFunction:
-    request, done = define(f"{name}.in", event_format), define(f"{name}.done", event_format)
+    request = define(f"{name}.in", event_format)
+    done = define(f"{name}.done", event_format)
     OPTIONS.update(options)
     options = {option: value(request) if callable(value) else value for option, value in options.items()}
     declared = function(name=name, on=request, emits=done, **options)(handler)
@@ -104,7 +105,8 @@ async def read_other_topic(event: Any, ctx: Context) -> None:
 
 
 async def delete_records(event: Any, ctx: Context) -> None:
-    bus, partition = ctx.process.require_bus(), TopicPartition("json.in", 0)
+    bus = ctx.process.require_bus()
+    partition = TopicPartition("json.in", 0)
     await bus.committed("json")
     await bus.delete_records(partition, (await bus.offsets(partition)).start)
     await emit(event, ctx)
@@ -148,7 +150,9 @@ _first = add("upstream", count, tables="totals")
 _done = define("awaiting.done")
 _second = function(name="awaiting", on=_first.emits, emits=_done, ordering="time", delay_s=0.1)(emit)
 CASES["upstream"] = CASES["upstream"]._replace(functions=(_first, _second), done=_done)
-_start, _signal, _end = define("workflow.in"), define("workflow.signal"), define("workflow.done")
+_start = define("workflow.in")
+_signal = define("workflow.signal")
+_end = define("workflow.done")
 
 
 @workflow(name="workflow", on=_start, by="order_id", signals=_signal, emits=_end)

@@ -36,7 +36,8 @@ class Authority:
         if hosts:
             addresses = [x509.IPAddress(ipaddress.ip_address(host)) for host in hosts]
             extensions.append(x509.SubjectAlternativeName(addresses))
-        certificate, secret = self._directory / f"{name}.pem", self._directory / f"{name}.key"
+        certificate = self._directory / f"{name}.pem"
+        secret = self._directory / f"{name}.key"
         certificate.write_bytes(self._build_certificate(name, key, *extensions, signs=False))
         encryption = (
             serialization.BestAvailableEncryption(password.encode()) if password else serialization.NoEncryption()

@@ -54,7 +54,8 @@ def unpack_previous(directory: Path, *paths: str) -> Path:
 
 def to_next_version(event: Event) -> Event:
     """Returns `event` as a later release would write it: in a version with one more field, which is its first."""
-    cls, declaration = type(event), event.__event__
+    cls = type(event)
+    declaration = event.__event__
     fields = msgspec.structs.fields(cls)
     annotations = {"added": list[str], **{field.name: field.type for field in fields}}
     namespace = {"__annotations__": annotations, "__module__": cls.__module__}

@@ -266,7 +266,8 @@ async def _run_isolated_workers(
     schemas = await process.resources.get(open_schemas)
     await schemas.register(cls for function in functions for cls in (*function.emits, *function.replies))
 
-    topology, running_functions = Topology(functions), runner.RunningFunctions(process)
+    topology = Topology(functions)
+    running_functions = runner.RunningFunctions(process)
     tasks = []
     async with contextlib.AsyncExitStack() as stack:
         for function in functions:

@@ -36,12 +36,15 @@ async def consume(job: Job, handle: Callable[[Records], Awaitable[None]]) -> Non
             offsets[partition] = records[-1].offset + 1
         if offsets and time.monotonic() - committed_s >= COMMIT_S:
             await consumer.commit(offsets)
-            offsets, committed_s = {}, time.monotonic()
+            offsets = {}
+            committed_s = time.monotonic()
 
 
 async def noop(job: Job) -> None:
     """One event at a time to a handler that does nothing."""
-    tally, decode, kind = Tally(job.count, job.warm), decoder(job), job.event_type.encode()
+    tally = Tally(job.count, job.warm)
+    decode = decoder(job)
+    kind = job.event_type.encode()
 
     async def handler(event: dict[str, Any]) -> None:
         tally.add(event["number"])
@@ -56,7 +59,9 @@ async def noop(job: Job) -> None:
 
 async def batch(job: Job) -> None:
     """All events of a `getmany` at once to a handler that does nothing."""
-    tally, decode, kind = Tally(job.count, job.warm), decoder(job), job.event_type.encode()
+    tally = Tally(job.count, job.warm)
+    decode = decoder(job)
+    kind = job.event_type.encode()
 
     async def handler(events: list[dict[str, Any]]) -> None:
         for event in events:
@@ -73,7 +78,9 @@ async def keyed(job: Job) -> None:
 
     No setting of aiokafka: per-key queues written by hand, in the fewest lines. Its slowest key holds up each round.
     """
-    tally, decode, kind = OrderedTally(job.count, job.warm), decoder(job), job.event_type.encode()
+    tally = OrderedTally(job.count, job.warm)
+    decode = decoder(job)
+    kind = job.event_type.encode()
 
     async def handle_key(events: list[dict[str, Any]]) -> None:
         for event in events:

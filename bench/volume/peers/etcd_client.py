@@ -12,7 +12,8 @@ import sys
 import grpc
 import uvloop
 
-KEY, VALUE = b"bench", b"r" * 300
+KEY = b"bench"
+VALUE = b"r" * 300
 REQUEST = b"\x0a" + bytes([len(KEY)]) + KEY + b"\x12\xac\x02" + VALUE
 
 

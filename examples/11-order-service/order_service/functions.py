@@ -35,7 +35,8 @@ HOURS = Tumbling(
 @function(name="shop.accept", key_by={OrderPlaced: "customer_id"}, tables={"customers": Customer, "orders": bool})
 async def accept(event: Customer | OrderPlaced, ctx: Context) -> OrderAccepted | OrderRejected | None:
     """Joins each order with its customer, as the customer was when the order was placed."""
-    customers, known_orders = ctx.table("customers", Customer), ctx.table("orders", bool)
+    customers = ctx.table("customers", Customer)
+    known_orders = ctx.table("orders", bool)
     if isinstance(event, Customer):
         customers.put(event.customer_id, event)
         return None

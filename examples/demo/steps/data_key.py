@@ -44,10 +44,13 @@ PERMISSION_POLICY = {
 
 async def issue_data_key(demo: Demo) -> str:
     """Issues a data key and decrypts it. Checks that another team or another encryption context is rejected."""
-    shell, role, alias = demo.shell, f"payments-reader{demo.suffix}", f"alias/payments{demo.suffix}"
+    shell = demo.shell
+    role = f"payments-reader{demo.suffix}"
+    alias = f"alias/payments{demo.suffix}"
     directory = shell.data_dir / f"data-key{demo.suffix}"
     directory.mkdir(mode=0o700)
-    trust_file, policy_file = directory / "trust.json", directory / "policy.json"
+    trust_file = directory / "trust.json"
+    policy_file = directory / "policy.json"
     trust_file.write_text(json.dumps(TRUST_POLICY, indent=2))
     policy_file.write_text(json.dumps(PERMISSION_POLICY, indent=2))
 
@@ -61,7 +64,9 @@ async def issue_data_key(demo: Demo) -> str:
     )
 
     demo.log("requesting a data key with a token of that team, and decrypting its ciphertext")
-    ciphertext, issued, decrypted = directory / "key.blob", directory / "key", directory / "key.decrypted"
+    ciphertext = directory / "key.blob"
+    issued = directory / "key"
+    decrypted = directory / "key.decrypted"
     outputs = ("--blob", str(ciphertext), "--out", str(issued))
     await shell.call("kms", "data-key", "--key", alias, *CONTEXT, *risk_login, *outputs)
     decrypt = (*shell.sixfold, "kms", "decrypt", str(ciphertext))

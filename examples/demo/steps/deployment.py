@@ -68,10 +68,12 @@ async def release(demo: Demo) -> str:
     """Releases a second revision behind HAProxy while clients send requests. No request may fail."""
     await demo.require_program("haproxy")
     url = await _start_balancer(demo)
-    directory, revision = demo.shell.repository / SERVICE, f"{demo.commit[:12]}-2"
+    directory = demo.shell.repository / SERVICE
+    revision = f"{demo.commit[:12]}-2"
     (directory / "REVISION").write_text(revision)
     demo.log(f"{CLIENTS} clients send requests to {url}, while {revision} is released to one instance at a time")
-    results, released = Counter[str](), asyncio.Event()
+    results = Counter[str]()
+    released = asyncio.Event()
     clients = asyncio.gather(*(_send_requests(url, results, until=released) for _ in range(CLIENTS)))
     try:
         await demo.shell.call(

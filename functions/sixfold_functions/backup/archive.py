@@ -166,7 +166,8 @@ class Archive:
             raise self._damaged_error(name, "is missing") from None
         start = len(_FORMAT) + _SALT_BYTES
         try:
-            salt, header = data[len(_FORMAT) : start], data[: len(_FORMAT)]
+            salt = data[len(_FORMAT) : start]
+            header = data[: len(_FORMAT)]
             packed = self._derive_cipher(salt).decrypt(_NONCE, data[start:], header + name.encode())
         except InvalidTag:
             raise self._damaged_error(name, "was changed or truncated, or belongs to another system") from None

@@ -141,7 +141,8 @@ def _require_settings(data_dir: Path) -> settings.SystemBackupSettings:
 
 
 def _build_summary(data_dir: Path) -> BackupSummary:
-    backup_settings, backup_status = _require_settings(data_dir), settings.read_status(data_dir)
+    backup_settings = _require_settings(data_dir)
+    backup_status = settings.read_status(data_dir)
     return BackupSummary(
         url=backup_settings.url,
         retention_days=backup_settings.retention_days,
@@ -283,7 +284,8 @@ async def _restore(
     from sixfold_functions.backup import restore as restores
     from sixfold_functions.shared.root_key import root_key, unseal_secrets
 
-    data_dir, at_ms = secrets.data_dir, None if to is None else clocks.parse_ms(to)
+    data_dir = secrets.data_dir
+    at_ms = None if to is None else clocks.parse_ms(to)
     restores.check_empty(data_dir)
     backup = _open(url, secrets)
     with Wait("restoring", "checking that no system writes to the backup") as wait:

@@ -74,7 +74,8 @@ def _read(data_dir: Path) -> bytes:
 
 def check(data_dir: Path) -> None:
     """Raises DamagedFileError if the journal has an invalid entry. Call it if it lacks the newest point."""
-    path, data = _get_path(data_dir), _read(data_dir)
+    path = _get_path(data_dir)
+    data = _read(data_dir)
     valid_bytes = max((end for _, end in _parse_entries(data)), default=0)
     if valid_bytes < len(data):
         fix = "run `sixfold backup stop`, then `sixfold backup start` with another place"
@@ -111,7 +112,8 @@ def resume(data_dir: Path, digest: bytes) -> Cursor | None:
 
     Deletes the journal's entries after that point. Returns None if the journal does not have that point.
     """
-    path, cursor = _get_path(data_dir), Cursor({}, {})
+    path = _get_path(data_dir)
+    cursor = Cursor({}, {})
     for entry, end in _parse_entries(_read(data_dir)):
         if entry.is_base:
             cursor = Cursor({}, {})

@@ -97,7 +97,10 @@ class Recorder:
     def pop_changes(self) -> CollectedChanges:
         """Returns the changes that were collected for the backup since the last call of this method."""
         collected = CollectedChanges(self._packs, self._changes, self._new_positions, self._scanner.pop_changed_stats())
-        self._packs, self._changes, self._new_positions, self._size_bytes = [], [], {}, 0
+        self._packs = []
+        self._changes = []
+        self._new_positions = {}
+        self._size_bytes = 0
         return collected
 
     async def discard(self) -> bool:
@@ -160,12 +163,14 @@ class Recorder:
         if self._size_bytes >= PACK_BYTES:
             self._packs.append(self._archive.add_pack(self.generation, self._changes))
             self.unused_packs.append(self._packs[-1])
-            self._changes, self._size_bytes = [], 0
+            self._changes = []
+            self._size_bytes = 0
 
 
 def _without_repeats(page: changes.Page, last: changes.Page) -> changes.Page:
     """Returns `page` without the topics and committed offsets that the previous page, `last`, already had."""
-    topics, commits = set(last.topics), set(last.commits)
+    topics = set(last.topics)
+    commits = set(last.commits)
     return msgspec.structs.replace(
         page,
         topic_ids=None if page.topic_ids == last.topic_ids else page.topic_ids,

@@ -193,7 +193,8 @@ def _iter_changes_to_restore(backup: Backup, plan: RestorePlan, progress: Progre
 
     KMS keys are an exception: the result has the newest keys, unless the backup is damaged. Adds warnings to `plan`.
     """
-    point, newest = plan.point, backup.newest
+    point = plan.point
+    newest = backup.newest
     later = keys.LaterKeys(replaces=point.base != newest.base)
     try:
         if later.replaces:
@@ -391,7 +392,8 @@ class FileTracker:
 
         Raises DamagedError if the change cannot be applied inside a data directory.
         """
-        path, sizes = change.path, self.sizes
+        path = change.path
+        sizes = self.sizes
         parent, slash, name = path.rpartition(b"/")
         fits = name not in (b"", b".", b"..") and (not slash or sizes.get(parent, 0) is None)
         if isinstance(change, Directory):
@@ -453,12 +455,14 @@ def _compute_earliest_ms(backup: Backup, last: RestorePoint) -> int:
 
 def _verify_points(backup: Backup, progress: Progress) -> tuple[list[tuple[int, int]], list[str]]:
     """Checks a backup's restore points. Returns the time ranges that can be restored, and messages about damage."""
-    backup_archive, newest = backup.archive, backup.newest
+    backup_archive = backup.archive
+    newest = backup.newest
     ranges: list[tuple[int, int]] = []
     findings: list[str] = []
     sequence = newest.first
     while sequence <= newest.sequence:
-        files, first_ms = None, 0
+        files = None
+        first_ms = 0
         try:
             for point in backup_archive.read_points(sequence, newest.sequence):
                 progress(f"restore point {sequence - newest.first + 1} of {newest.sequence - newest.first + 1}")

@@ -68,7 +68,8 @@ class Scanner:
         before, self._published = self._published, {}
         for repository in Path(self._data_dir, "git").glob("*.git"):
             try:
-                inode, file = repository.stat().st_ino, repository / inventory.PUBLISHED
+                inode = repository.stat().st_ino
+                file = repository / inventory.PUBLISHED
                 stamp = self._build_stamp("", file.stat())
                 is_known = stamp != _RACY and inode in before and before[inode][0] == stamp
                 self._published[inode] = before[inode] if is_known else (stamp, file.read_bytes())
@@ -97,7 +98,8 @@ class Scanner:
         raise BackupError(f"{self._data_dir}/{path} changed during {PASSES_MAX} attempts to read it; retrying")
 
     def _scan_once(self, path: str, file_stat: os.stat_result) -> None:
-        stamp, stamps = self._build_stamp("", file_stat), self._stamps.setdefault(path, {})
+        stamp = self._build_stamp("", file_stat)
+        stamps = self._stamps.setdefault(path, {})
         unchanged = self._unchanged.get(path)
         if unchanged is not None and unchanged[0] == stamp:
             for name in unchanged[1]:
@@ -113,7 +115,8 @@ class Scanner:
             self._unchanged[path] = stamp, [name for name in names if stamps.get(name) == DIRECTORY]
 
     def _scan_entry(self, directory: str, name: str) -> None:
-        path, previous_stamp = _join(directory, name), self._stamps[directory].get(name)
+        path = _join(directory, name)
+        previous_stamp = self._stamps[directory].get(name)
         try:
             file_stat = os.stat(f"{self._data_dir}/{path}", follow_symlinks=path.count("/") < _LINKS_DEPTH)
             if previous_stamp is not None and (previous_stamp == DIRECTORY) != stat.S_ISDIR(file_stat.st_mode):

@@ -118,7 +118,8 @@ class BackupWriter:
         _log.error(
             "the newest restore point is damaged; starting a full backup", action="backup.damaged", error=str(error)
         )
-        self.newest, self._damaged_sequence = readable, sequence
+        self.newest = readable
+        self._damaged_sequence = sequence
         self._first = sequence + 1 if readable is None else readable.point.first
 
     async def close(self) -> None:
@@ -172,11 +173,14 @@ class BackupWriter:
 
     async def _start_generation(self) -> None:
         await self.close()
-        self._recorder, self._next, self._is_next_ready = self._new_recorder(), None, False
+        self._recorder = self._new_recorder()
+        self._next = None
+        self._is_next_ready = False
         await self._recorder.collect()  # the full copy is slow; the point uses the next, short `collect`
 
     def _store(self, recorder: Recorder, cut: Cut) -> StoredPoint:
-        data_dir, collected = self._process.data_dir, recorder.pop_changes()
+        data_dir = self._process.data_dir
+        collected = recorder.pop_changes()
         last = None if self.newest is None else self.newest.point
         sequence = max(0 if last is None else last.sequence, self._damaged_sequence) + 1
         point = RestorePoint(
@@ -255,7 +259,8 @@ class BackupWriter:
                 self._is_next_ready = True
             except (errors.SixfoldError, OSError) as error:
                 await self._next.discard()
-                self._next, self.warning = None, f"the daily full copy failed: {error}"
+                self._next = None
+                self.warning = f"the daily full copy failed: {error}"
                 _log.warning("the daily full copy failed", action="backup.generation.failed", error=str(error))
 
 
@@ -321,7 +326,8 @@ class BackupService:
         if not self._url and point is not None:
             url = volumes.build_volumes_url(self._read_settings().url)  # only now it is certain that the backup is ours
             await asyncio.to_thread(volume_client.back_up_volumes, self._process.data_dir, url)
-            self._url, self._volumes = url, await asyncio.to_thread(volume_client.list_volume_backups, url)
+            self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, url)
+            self._url = url
         if self._url and self._pending_points and self._find_lagging_volumes(self._pending_points[-1]):
             self._volumes = await asyncio.to_thread(volume_client.list_volume_backups, self._url)
         latest_ms = self.status.latest_ms
@@ -376,7 +382,8 @@ async def run(process: Process) -> None:
     """Runs the backup that `sixfold backup start` has set up."""
     service = BackupService(process, await process.resources.get(open_vault))
     process.ready()
-    service_task, stop_task = asyncio.create_task(service.run()), asyncio.create_task(process.stopping.wait())
+    service_task = asyncio.create_task(service.run())
+    stop_task = asyncio.create_task(process.stopping.wait())
     try:
         await asyncio.wait([service_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
         await asyncio.wait([service_task], timeout=LAST_POINT_S)

@@ -90,8 +90,10 @@ def build_membership_events(change: DeployCatalogChanged, deploy_catalog: catalo
     joins a group only once it has a deployment agent.
     """
     name = change.entry.removeprefix("instance/")
-    before, after = _decode_instance(change.previous), _decode_instance(change.document)
-    events, old_balancers = list[Event](), set[str]()
+    before = _decode_instance(change.previous)
+    after = _decode_instance(change.document)
+    events = list[Event]()
+    old_balancers = set[str]()
     for group_id, group in deploy_catalog.groups.items():
         was_member = before is not None and group.selects(before)
         is_member = after is not None and group.selects(after)
@@ -117,7 +119,8 @@ def build_departure_events(change: DeployCatalogChanged, deploy_catalog: catalog
     if not change.previous:
         return []
     before = msgspec.json.decode(change.previous, type=Group)
-    current, members = deploy_catalog.groups.get(before.id), deploy_catalog.select_instances(before)
+    current = deploy_catalog.groups.get(before.id)
+    members = deploy_catalog.select_instances(before)
     departures = [
         GroupMembershipChanged(group_id=before.id, instance=instance.name, joined=False, at_ms=at_ms)
         for instance in members

@@ -18,7 +18,8 @@ async def sign(
         return []
     signer = await ctx.process.resources.get(signed_command.open_signer)
     deploy_catalog = await catalog.read(ctx.process)
-    now_ms, issued = clocks.now_ms(ctx.clock), []  # not the record's time, or commands would expire in an outage
+    now_ms = clocks.now_ms(ctx.clock)  # not the record's time, or commands would expire in an outage
+    issued = []
     for spec, instance, command_id, events, ignore_failures in commands:
         address = deploy_catalog.address(instance)
         command = signed_command.Command(

@@ -25,7 +25,9 @@ from sixfold_functions.deploy.entries import Alarm, PrometheusQuery
 if TYPE_CHECKING:
     import httpx
 
-ALARM, OK, UNKNOWN = "ALARM", "OK", "INSUFFICIENT_DATA"
+ALARM = "ALARM"
+OK = "OK"
+UNKNOWN = "INSUFFICIENT_DATA"
 """CloudWatch's states of an alarm."""
 ALARMS_MAX = 1000
 NAME_CHARS_MAX = 255

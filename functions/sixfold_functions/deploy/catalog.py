@@ -77,7 +77,8 @@ class Catalog(Entries):
             self.deleted_group_ids.add(key)
         elif kind == GROUPS.name:
             self.deleted_group_ids.discard(key)
-        old_name, new_name = _get_index_name(before), _get_index_name(after)
+        old_name = _get_index_name(before)
+        new_name = _get_index_name(after)
         if old_name and self._ids.get(old_name) == key:
             del self._ids[old_name]
         if new_name:
@@ -169,7 +170,9 @@ def new_instance(name: str, suffix: str, now_s: float) -> Instance:
 
 
 STORE = Store(DeployCatalogChanged, Catalog)
-read, lock, write = STORE.read, STORE.lock, STORE.write
+read = STORE.read
+lock = STORE.lock
+write = STORE.write
 
 
 async def read_snapshot(bus: Bus, registry: TypeRegistry) -> Catalog:

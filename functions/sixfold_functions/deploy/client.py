@@ -35,7 +35,8 @@ ACCEPT_TIMEOUT_S = 30.0
 """How long `create` waits for the deploy functions."""
 CLOCK_SKEW_MS = 5_000
 """Allowed clock skew between machines. A reader that seeks to the time in an event starts this much earlier."""
-_POLL_INTERVAL_S_MIN, _POLL_INTERVAL_S_MAX = 0.01, 0.25
+_POLL_INTERVAL_S_MIN = 0.01
+_POLL_INTERVAL_S_MAX = 0.25
 
 
 class NotAcceptedError(SixfoldError):
@@ -160,7 +161,9 @@ class Target(msgspec.Struct, kw_only=True):
         """Updates this instance's deployment status from `event`. After a final status, further events are ignored."""
         if self.status in model.TARGET_ENDED:
             return
-        self.status, self.message, self.changed_at_ms = event.status, event.message, event.changed_at_ms
+        self.status = event.status
+        self.message = event.message
+        self.changed_at_ms = event.changed_at_ms
         self.label = event.label or self.label
         for name in event.planned:
             self.steps.setdefault(name, Step(lifecycle_event=name, status=model.PENDING))

@@ -16,7 +16,8 @@ from msgspec import field
 from msgspec.structs import replace
 
 ROLLBACK_EVENTS = ("DEPLOYMENT_FAILURE", "DEPLOYMENT_STOP_ON_ALARM", "DEPLOYMENT_STOP_ON_REQUEST")
-ADDRESS_TAG, ZONE_TAG = "Address", "Zone"
+ADDRESS_TAG = "Address"
+ZONE_TAG = "Zone"
 """Tags of an instance: the IP address at which load balancers reach it, and its zone."""
 
 RevisionLocation = dict[str, Any]

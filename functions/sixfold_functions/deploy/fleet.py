@@ -211,7 +211,8 @@ async def _end_processes(directory: Path, clock: clocks.Clock) -> None:
 
     Sends SIGTERM first, and SIGKILL after `KILL_AFTER_S` seconds.
     """
-    kill_at_s, signaled = clock.monotonic() + KILL_AFTER_S, set[int]()
+    kill_at_s = clock.monotonic() + KILL_AFTER_S
+    signaled = set[int]()
     while pids := await asyncio.to_thread(_find_processes, directory):
         late_s = clock.monotonic() - kill_at_s
         if late_s > KILL_AFTER_S:
@@ -230,7 +231,8 @@ def _find_processes(directory: Path) -> set[int]:
     of the instance's sandbox. The check of /tmp finds programs that clear or overwrite their environment, as nginx
     does.
     """
-    variable, pids = b"INSTANCE_ROOT=" + os.fsencode(directory / "root"), set()
+    variable = b"INSTANCE_ROOT=" + os.fsencode(directory / "root")
+    pids = set()
     inodes = {(status.st_dev, status.st_ino) for status in map(Path.lstat, directory.glob("*"))}
     for pid in platform.process_ids():
         if variable in platform.read_process_file(pid, "environ").split(b"\0"):
@@ -295,7 +297,8 @@ async def _await_all(works: Iterable[Awaitable[None]]) -> None:
 
     If one fails, starts no more, waits for the running ones, and raises the first error.
     """
-    waiting, errors = iter(works), list[Exception]()
+    waiting = iter(works)
+    errors = list[Exception]()
 
     async def run_pending() -> None:
         while not errors and (work := next(waiting, None)):

@@ -51,7 +51,8 @@ from sixfold_functions.deploy.traffic.servers import Pool
 
 RETRY = Retry()
 """Ten attempts in about 90 seconds. An error that lasts longer, such as a full disk, needs an operator."""
-TASK_TIMEOUT_S, TASK_MARGIN_S = 1500.0, 900.0
+TASK_TIMEOUT_S = 1500.0
+TASK_MARGIN_S = 900.0
 """Time limit for fetching a revision and starting instances.
 
 The margin leaves time to end these instances after a timeout, before the function itself times out.
@@ -129,7 +130,8 @@ async def step(event: rollout.GroupEvent, ctx: Context) -> None:
             raise
         reason = f"could not sign the commands to the instances: {get_message(error)}"
         after, failure_effects = rollout.fail_deployment(after, now_ms, limits, reason)
-        effects, commands = [*effects, *failure_effects], []
+        effects = [*effects, *failure_effects]
+        commands = []
     if after != before:
         groups.put(event.group_id, after)
     ctx.emit(*commands, *(effect for effect in effects if isinstance(effect, Event)))
@@ -196,7 +198,9 @@ async def task(event: PreparationRequested | AlarmCheckRequested | RetirementReq
 )
 async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
     """Takes instances out of a load balancer's traffic and puts them back."""
-    name, pools, now_ms = event.balancer, ctx.table("pools", Pool), clocks.now_ms(ctx.clock)
+    name = event.balancer
+    pools = ctx.table("pools", Pool)
+    now_ms = clocks.now_ms(ctx.clock)
     deploy_catalog = await catalog.read(ctx.process)
     balancer = deploy_catalog.balancers.get(name)
     before = await pools.get(name)
@@ -209,7 +213,8 @@ async def traffic(event: TrafficChangeRequested, ctx: Context) -> None:
         change = servers.Change(request=event, started_at_ms=now_ms)
         ctx.emit(*servers.report(change, now_ms, model.FAILED, f"there is no load balancer {name[:120]!r}"))
         return
-    pool, next_s = before or Pool(balancer_id=balancer.id), 0.0
+    pool = before or Pool(balancer_id=balancer.id)
+    next_s = 0.0
     if balancers.is_outdated(event, deploy_catalog):
         change = servers.Change(request=event, started_at_ms=now_ms)
         ctx.emit(*servers.report(change, now_ms, model.FAILED, f"its group no longer has it behind {name!r}"))

@@ -29,9 +29,16 @@ WEIGHT = 100
 """Weight of an instance in a load balancer, except while traffic moves in steps."""
 _LISTED_NAMES_MAX = 5
 
-CREATED, QUEUED, PENDING, IN_PROGRESS = "Created", "Queued", "Pending", "InProgress"
-READY, BAKING = "Ready", "Baking"
-SUCCEEDED, FAILED, STOPPED, SKIPPED = "Succeeded", "Failed", "Stopped", "Skipped"
+CREATED = "Created"
+QUEUED = "Queued"
+PENDING = "Pending"
+IN_PROGRESS = "InProgress"
+READY = "Ready"
+BAKING = "Baking"
+SUCCEEDED = "Succeeded"
+FAILED = "Failed"
+STOPPED = "Stopped"
+SKIPPED = "Skipped"
 ENDED = (SUCCEEDED, FAILED, STOPPED)
 """Final statuses of a deployment."""
 TARGET_ENDED = (SUCCEEDED, FAILED, SKIPPED)
@@ -168,7 +175,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True):
         Failed instances count as out of service, except in a rollback or a deployment to newly joined instances.
         """
         assert self.plan is not None, "a deployment has instances once it is prepared"
-        phase, busy = self.current_phase, len(self.targets)
+        phase = self.current_phase
+        busy = len(self.targets)
         failed = 0 if is_repair(self.spec) else len(self.failures)
         failed_here = failed and sum(self.statuses[instance] == FAILED for instance in phase.instances)
         return busy + failed < self.plan.down_max and busy + failed_here < phase.down_max

@@ -12,7 +12,8 @@ from sixfold.files.content_store import ObjectNotFoundError, Owner
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentSpec
 
-APPLICATION, DEPLOYMENT = "application", "deployment"
+APPLICATION = "application"
+DEPLOYMENT = "deployment"
 BUCKET = "sixfold"
 """The name of the system's object store in an S3 location. The key is an artifact's digest."""
 

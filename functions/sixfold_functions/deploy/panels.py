@@ -88,7 +88,8 @@ async def _build_actions(view: View, history: client.History, deployment: Deploy
         return await _build_rollback_actions(view, history, deployment)
     if deployment.blue_green and deployment.creator.startswith(model.ROLLBACK):
         return []  # it moves the traffic back, and ignores all signals
-    deployment_id, (application, group, _) = deployment.deployment_id, await _read_names(view, deployment)
+    deployment_id = deployment.deployment_id
+    (application, group, _) = await _read_names(view, deployment)
 
     def build_action(label: str, effect: str, tone: blocks.Tone, operation: str, **parameters: Any) -> Action:
         call = functools.partial(view.call, "codedeploy", operation, deploymentId=deployment_id, **parameters)
@@ -167,7 +168,8 @@ async def _show(view: View) -> Page:
 
 async def _show_deployment(view: View, history: client.History, deployment_id: str) -> Page:
     call = functools.partial(view.call, "codedeploy", deploymentId=deployment_id)
-    info, deployment = (await call("GetDeployment"))["deploymentInfo"], history.get(deployment_id)
+    info = (await call("GetDeployment"))["deploymentInfo"]
+    deployment = history.get(deployment_id)
     related = info.get("rollbackInfo", {})
     facts: dict[str, Cell] = {
         "Id": Code(deployment_id),
@@ -193,7 +195,8 @@ async def _show_deployment(view: View, history: client.History, deployment_id: s
         page_blocks += _build_target_blocks(
             [target["instanceTarget"] for target in batch.get("deploymentTargets", ())], deployment
         )
-    trail, actions = [link("Deployments", "deployments")], await _build_actions(view, history, deployment)
+    trail = [link("Deployments", "deployments")]
+    actions = await _build_actions(view, history, deployment)
     refresh_s = 5.0 if deployment.status in model.ENDED else 1.0
     return Page(
         f"Deployment {deployment_id[:13]}",
@@ -206,11 +209,13 @@ async def _show_deployment(view: View, history: client.History, deployment_id: s
 
 
 def _build_target_blocks(targets: Sequence[Any], deployment: DeploymentChanged) -> list[Block]:
-    stages, logs = [], list[Block]()
+    stages = []
+    logs = list[Block]()
     for target in targets:
         steps = []
         for event in target["lifecycleEvents"]:
-            name, diagnostics = event["lifecycleEventName"], event.get("diagnostics", {})
+            name = event["lifecycleEventName"]
+            diagnostics = event.get("diagnostics", {})
             has_failed = event["status"] == model.FAILED
             steps.append(Step(name, blocks.status(event["status"]), diagnostics.get("message") if has_failed else None))
             if has_failed and diagnostics.get("logTail"):

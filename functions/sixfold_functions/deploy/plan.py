@@ -224,7 +224,8 @@ def add_blue_green_phases(
     `selection` holds the settings that make the deployment group use the new instances once the deployment succeeds.
     """
     extras = settings.extras
-    ready, termination = settings.blue_green.ready, settings.blue_green.termination
+    ready = settings.blue_green.ready
+    termination = settings.blue_green.termination
     green_phase = Phase(
         instances=list(green),
         failures_max=_compute_failures_max(settings, compute_down_max(config, len(green)), len(green)),
@@ -275,7 +276,8 @@ def must_start_instances(settings: Settings) -> bool:
 
 def compute_weights(percent: int, blue: Sequence[str], green: Sequence[str]) -> dict[str, int]:
     """Returns a load balancer weight for each instance. The `green` ones together get about `percent` % of traffic."""
-    old, new = (100 - percent) / len(blue), percent / len(green)
+    old = (100 - percent) / len(blue)
+    new = percent / len(green)
     scale = _WEIGHT_MAX / max(old, new)
     return {**dict.fromkeys(blue, max(1, round(old * scale))), **dict.fromkeys(green, max(1, round(new * scale)))}
 

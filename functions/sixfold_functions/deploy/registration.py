@@ -21,7 +21,8 @@ from sixfold_functions.deploy.entries import ADDRESS_TAG, Instance
 KIND = "agent"
 FLEET = "production"
 """The fleet of the instances that `sixfold up` starts."""
-_FLEET, _ADDRESS = "fleet", "address"
+_FLEET = "fleet"
+_ADDRESS = "address"
 
 
 def ensure_credential(data_dir: Path, instance: str, fleet: str = "", address: str = "") -> Path:

@@ -22,14 +22,16 @@ HISTORY_MAX = 20_000
 
 async def find_garbage(collection: Collection) -> Garbage:
     """Returns the revisions, statuses and uploads that are no longer needed."""
-    deployed, uploaded = await _find_deployed_garbage(collection), await _find_uploaded_garbage(collection)
+    deployed = await _find_deployed_garbage(collection)
+    uploaded = await _find_uploaded_garbage(collection)
     return Garbage(claims=[*deployed.claims, *uploaded.claims], tombstones=[*deployed.tombstones, *uploaded.tombstones])
 
 
 async def _find_uploaded_garbage(collection: Collection) -> Garbage:
     """Returns the uploads that have expired, and the parts of multipart uploads that have ended."""
     process = collection.process
-    contents, parts = collection.get_claims(uploads.OWNER_KIND), collection.get_claims(uploads.PARTS_OWNER_KIND)
+    contents = collection.get_claims(uploads.OWNER_KIND)
+    parts = collection.get_claims(uploads.PARTS_OWNER_KIND)
     if not (contents or parts or (await catalog.read(process)).uploads):
         return Garbage()
     # The history may be empty, because an upload precedes the first deployment.
@@ -78,7 +80,8 @@ def _select_expired(collection: Collection, deploy_catalog: catalog.Catalog, his
 async def _find_deployed_garbage(collection: Collection) -> Garbage:
     """Returns the claims that no retained deployment or registered revision needs, and the oldest statuses."""
     process = collection.process
-    handed_over, deployed = collection.get_claims(owners.DEPLOYMENT), collection.get_claims(owners.APPLICATION)
+    handed_over = collection.get_claims(owners.DEPLOYMENT)
+    deployed = collection.get_claims(owners.APPLICATION)
     history = await client.read_history(process)
     if not deployed and len(history.deployments) <= HISTORY_MAX:
         return Garbage(claims=list(_select_ended(handed_over, history, collection)))

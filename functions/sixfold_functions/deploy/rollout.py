@@ -122,7 +122,8 @@ class _Decision:
                 self._advance_phase()
 
     def on_reported(self, event: DeploymentStepReported) -> None:
-        instance, step = event.instance, event.step
+        instance = event.instance
+        step = event.step
         target = self.running.targets.get(instance) if self._is_running(event.deployment_id) else None
         if target is None or event.command_id != self.running.get_command_id(instance):
             return  # late, repeated, or from another instance
@@ -260,7 +261,8 @@ class _Decision:
 
     def _start_next(self) -> bool:
         """Makes the next deployment the current one. Returns whether there is one."""
-        good, joined = self.group.last_good, self.group.joined
+        good = self.group.last_good
+        joined = self.group.joined
         if self.group.queue:
             deployment, *queue = self.group.queue
             self.group = replace(self.group, queue=tuple(queue))
@@ -344,7 +346,9 @@ class _Decision:
 
     def _send_command(self, instance: str, first: int) -> None:
         """Tells `instance` to run the phase's lifecycle events from index `first`. If none remain, ends its phase."""
-        phase, spec, events = self.running.current_phase, self.running.spec, self._list_events_from(first)
+        phase = self.running.current_phase
+        spec = self.running.spec
+        events = self._list_events_from(first)
         if not events:
             self._put(instance, None)
             has_later_phase = any(
@@ -432,9 +436,12 @@ class _Decision:
 
     def _roll_back(self, *, is_requested: bool) -> str:
         """Queues a rollback of the running deployment if needed. Returns a sentence about it for users, or ""."""
-        deployment, plan, good = self.running, self.plan, self.group.last_good
+        deployment = self.running
+        plan = self.plan
+        good = self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
-        rollback_id, creator = model.derive_deployment_id(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
+        rollback_id = model.derive_deployment_id(f"{deployment.id}/rollback")
+        creator = model.ROLLBACK + deployment.id
         if model.is_repair(deployment.spec):
             if plan.after_failure is None:
                 return ""
@@ -553,7 +560,8 @@ class _Decision:
         for deployment in self._changed.values():
             self.effects += deployment.events(self.group.id, self.now_ms)
         # The timer is not moved when a report extends a deadline. It fires early and is set again, which is cheaper.
-        due_ms, armed_ms = self.group.current.deadline_ms if self.group.current else 0, self.group.armed_ms
+        due_ms = self.group.current.deadline_ms if self.group.current else 0
+        armed_ms = self.group.armed_ms
         if due_ms != armed_ms and (not armed_ms or due_ms < armed_ms):
             self.group = replace(self.group, armed_ms=due_ms)
             self.effects.append(Timer(due_ms))

@@ -90,7 +90,8 @@ class _Agents:
     async def commands(self, request: Request) -> Response:
         """Responds to an agent's long poll with the commands for its instance that follow the offset in the request."""
         agent = _authorize_instance(request)
-        after, wait = request.query_params.get("after", "-1"), request.query_params.get("wait", "0")
+        after = request.query_params.get("after", "-1")
+        wait = request.query_params.get("wait", "0")
         if not re.fullmatch(r"-1|[0-9]{1,18}", after) or not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", wait):
             raise Problem(
                 400,
@@ -142,7 +143,8 @@ class _Agents:
 
     async def artifact(self, request: Request) -> Response:
         """Streams an artifact to an instance that has a command to install it, or to an operator."""
-        digest, principal = request.path_params["digest"], _get_principal(request)
+        digest = request.path_params["digest"]
+        principal = _get_principal(request)
         if principal.kind == "agent" and not await self.command_queue.may_download(principal.name, digest):
             raise Problem(403, f"instance {principal.name!r} has no command to install artifact {digest[:80]!r}")
         store = self._process.objects
@@ -197,7 +199,8 @@ def _get_principal(request: Request) -> Principal:
 
 def _authorize_instance(request: Request) -> Principal:
     """Returns the instance whose agent sent the request. Raises Problem if the URL names another instance."""
-    instance, principal = request.path_params["instance"], _get_principal(request)
+    instance = request.path_params["instance"]
+    principal = _get_principal(request)
     if principal.name != instance:
         raise Problem(403, f"the credential belongs to {principal.name!r}, not to instance {instance!r}")
     return principal
@@ -304,7 +307,8 @@ class AgentCommandQueue:
             await self._process.clock.sleep(_RETRY_S)
 
     def _add(self, record: Record, event: AgentCommandIssued) -> None:
-        instance, now_ms = event.instance, clocks.now_ms(self._process.clock)
+        instance = event.instance
+        now_ms = clocks.now_ms(self._process.clock)
         withdrawn = event.deployment_id if event.stops else None
         retained = [
             (offset, command)

@@ -103,7 +103,8 @@ def ensure_key_pair(data_dir: Path) -> Path:
     """
     directory = data_dir / "deploy"
     private_files.make_directory(directory)
-    private_path, public_path = directory / PRIVATE_NAME, directory / PUBLIC_NAME
+    private_path = directory / PRIVATE_NAME
+    public_path = directory / PUBLIC_NAME
     if not private_path.exists():
         pem = Ed25519PrivateKey.generate().private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -151,7 +152,8 @@ def read_public_key(path: Path) -> Ed25519PublicKey:
 
 def problems(data_dir: Path) -> Iterator[Problem]:
     """Yields a problem for `sixfold doctor --deep` if the key files do not belong together. Raises SigningKeyError."""
-    private_path, public_path = data_dir / "deploy" / PRIVATE_NAME, data_dir / "deploy" / PUBLIC_NAME
+    private_path = data_dir / "deploy" / PRIVATE_NAME
+    public_path = data_dir / "deploy" / PUBLIC_NAME
     if not (private_path.exists() and public_path.exists()):
         return
     if read_private_key(private_path).public_key() != read_public_key(public_path):

@@ -33,12 +33,10 @@ from sixfold_functions.git import catalog, credential_helper
 from sixfold_functions.git.catalog import arn as arn
 from sixfold_functions.iam import client as iam
 
-PULL, PUSH, DELETE, FORCE = (
-    "codecommit:GitPull",
-    "codecommit:GitPush",
-    "codecommit:DeleteBranch",
-    "sixfold:GitForcePush",
-)
+PULL = "codecommit:GitPull"
+PUSH = "codecommit:GitPush"
+DELETE = "codecommit:DeleteBranch"
+FORCE = "sixfold:GitForcePush"
 REFERENCES = "codecommit:References"
 _UNNAMED_REF = "refs/heads/a ref that no policy names"
 ANY_REPOSITORY = arn("*")
@@ -158,7 +156,8 @@ class GitPasswords:
 
         Returns the owner of the access key, or None if the password is not valid.
         """
-        password_match, path_match = _PASSWORD.fullmatch(password), _REPOSITORY.fullmatch(scope["path"])
+        password_match = _PASSWORD.fullmatch(password)
+        path_match = _REPOSITORY.fullmatch(scope["path"])
         if password_match is None or path_match is None:
             return None
         signed_s = _parse_timestamp(password_match[1])

@@ -18,7 +18,9 @@ from sixfold_functions.git.storage.repositories import GitRepositories
 REFS_MAX = 3
 """Maximum number of tags, and of branches besides the default branch, for which one push starts anything."""
 NAMED_REFS_MAX = 5
-HEADS, TAGS, REMOTES = "refs/heads/", "refs/tags/", "refs/remotes/"
+HEADS = "refs/heads/"
+TAGS = "refs/tags/"
+REMOTES = "refs/remotes/"
 _PRERELEASE = re.compile(r"(?<=\d)[-.]?(?=alpha|beta|dev|pre|rc|[ab]\d)", re.IGNORECASE)
 
 

@@ -84,7 +84,8 @@ class Catalog(Entries):
 
     def list_templates(self, repository_id: str) -> list[RuleTemplate]:
         """Returns the approval rule templates that are associated with a repository."""
-        association, templates = self[TEMPLATE_ASSOCIATIONS].get(repository_id), self[TEMPLATES]
+        association = self[TEMPLATE_ASSOCIATIONS].get(repository_id)
+        templates = self[TEMPLATES]
         template_ids = association.template_ids if association else ()
         return [templates[template_id] for template_id in template_ids if template_id in templates]
 

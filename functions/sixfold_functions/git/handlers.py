@@ -24,7 +24,8 @@ async def fire(push: GitPushed, ctx: Context) -> None:
         )
     except (client.RepositoryNotFoundError, client.RepositoryNameError):
         return
-    settings, bus = (await catalog.STORE.read(ctx.process)).get_repository(repository_id), ctx.process.require_bus()
+    settings = (await catalog.STORE.read(ctx.process)).get_repository(repository_id)
+    bus = ctx.process.require_bus()
     for trigger in settings.triggers:
         if triggers.is_fired(trigger, push):
             outcome = await triggers.deliver(

@@ -26,7 +26,9 @@ SKIP_OPTION = "lfs.allowincompletepush"
 """The push option that turns the check off. It has the name of git-lfs's own setting."""
 _POINTER_SIZES = range(126, 145)
 """The sizes in bytes of what `lfs.parse_pointer` accepts."""
-_BLOB, _OFFSET_DELTA, _REF_DELTA = 3, 6, 7
+_BLOB = 3
+_OFFSET_DELTA = 6
+_REF_DELTA = 7
 _DELTA_BYTES_MAX = 2 * _POINTER_SIZES.stop
 """A larger delta makes an object that is larger than a pointer."""
 _OBJECTS_PER_COMMAND = 1000
@@ -135,7 +137,8 @@ def _find_files(objects: ObjectDatabase, tips: list[Commit], blobs: list[str]) -
         options = ["--format=%H", "--raw", "-z", "-m", "--root", "--no-abbrev", "--no-renames"]
         options += [f"--find-object={blob}" for blob in batch]
         _, output = objects.git("log", *options, "--stdin", "--not", "--all", stdin=revisions)
-        files, commit = defaultdict[str, dict[str, str]](dict), ""
+        files = defaultdict[str, dict[str, str]](dict)
+        commit = ""
         fields = iter(output.decode(errors="surrogateescape").split("\0"))
         for field in fields:
             if not field.lstrip().startswith(":"):

@@ -34,7 +34,11 @@ from sixfold_functions.git.storage.lfs import LfsStore
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.git.storage.repositories import read_refs
 
-FILE, EXECUTABLE, SYMLINK, DIRECTORY, SUBMODULE = 0o100644, 0o100755, 0o120000, 0o40000, 0o160000
+FILE = 0o100644
+EXECUTABLE = 0o100755
+SYMLINK = 0o120000
+DIRECTORY = 0o40000
+SUBMODULE = 0o160000
 TIMEOUT_S = 60.0
 """Timeout of a git command. Clients of AWS's APIs wait for 60 s."""
 OUTPUT_BYTES_MAX = 32 << 20
@@ -342,7 +346,8 @@ def _parse_commit(oid: str, content: bytes) -> Commit:
 def _pack(objects: Collection[tuple[str, bytes]]) -> bytes:
     pack = bytearray(struct.pack(">4sII", b"PACK", 2, len(objects)))
     for kind, content in objects:
-        byte, rest = _PACK_TYPES[kind] << 4 | len(content) & 0x0F, len(content) >> 4
+        byte = _PACK_TYPES[kind] << 4 | len(content) & 0x0F
+        rest = len(content) >> 4
         while rest:
             pack.append(byte | 0x80)
             byte, rest = rest & 0x7F, rest >> 7
@@ -379,7 +384,8 @@ class TreeEditor:
 
     def _walk(self, path: str) -> tuple[list[_Directory], list[str]]:
         """Returns the existing directories on `path`, starting with the root, and the parts of `path`."""
-        directories, names = [self._root], path.split("/")
+        directories = [self._root]
+        names = path.split("/")
         if len(names) > DEPTH_MAX:
             raise client.TooLargeError(f"a path has {len(names)} parts; the limit is {DEPTH_MAX}; use a clone")
         for name in names[:-1]:
@@ -400,14 +406,16 @@ class TreeEditor:
     def put(self, path: str, entry: TreeEntry) -> None:
         """Adds or replaces a file. Raises PathConflictError."""
         directories, names = self._walk(path)
-        directory, rest = directories[-1], names[len(directories) - 1 :]
+        directory = directories[-1]
+        rest = names[len(directories) - 1 :]
         if (existing := directory.get(rest[0])) is not None:
             mode = existing.mode if isinstance(existing, TreeEntry) else DIRECTORY
             if len(rest) > 1 or mode == DIRECTORY:
                 raise PathConflictError("/".join(names[: len(directories)]), mode)
         for name in rest[:-1]:
             inner: _Directory = {}
-            directory[name], directory = inner, inner
+            directory[name] = inner
+            directory = inner
         directory[rest[-1]] = entry
 
     def delete(self, path: str, *, keep_directory: bool = False) -> None:

@@ -74,7 +74,8 @@ async def _render_repositories(view: View) -> Page:
             "Repositories", [Table("", ("Repository", "History", "Clone URL"), rows, empty)], refresh_s=REFRESH_S
         )
     metadata = (await call("GetRepository", repositoryName=name))["repositoryMetadata"]
-    tab, ref = view.query.get("tab", ""), view.query.get("ref", "")
+    tab = view.query.get("tab", "")
+    ref = view.query.get("ref", "")
     trail = [link("Repositories", "repositories")]
     if commit := view.query.get("commit"):
         return await _render_commit(view, name, commit, [*trail, link_repository(name, tab="commits")])
@@ -154,7 +155,9 @@ async def _render_commit(view: View, name: str, revision: str, trail: list[Link]
 async def _load_pulls(view: View, repository: str = "") -> Sequence[PullRequest]:
     """Returns the pull requests that the caller may list and read: first open, then closed ones, each newest first."""
     entries = (await catalog.STORE.read(view.process))[PULL_REQUESTS].values()
-    repositories, names, visible_pulls = client.open_repositories(view.process), dict[str, str](), []
+    repositories = client.open_repositories(view.process)
+    names = dict[str, str]()
+    visible_pulls = []
     for entry in sorted(entries, key=lambda entry: (not entry.is_open, -int(entry.id))):
         if entry.repository_id not in names:
             name = pull_requests.get_current_name(repositories, entry)
@@ -209,7 +212,8 @@ async def _render_pull_requests(view: View) -> Page:
     call = functools.partial(view.call, "codecommit", pullRequestId=number)
     pull = (await call("GetPullRequest"))["pullRequest"]
     [target] = pull["pullRequestTargets"]
-    name, is_open = target["repositoryName"], pull["pullRequestStatus"] == "OPEN"
+    name = target["repositoryName"]
+    is_open = pull["pullRequestStatus"] == "OPEN"
     checks = msgspec.json.decode(
         await view.get(f"/git/{name}/pulls/{number}/checks"), type=list[pull_requests.Requirement]
     )
@@ -278,10 +282,8 @@ async def _build_actions(view: View, pull: Any, approvers: Sequence[str], *, is_
     )
     call = functools.partial(view.call, "codecommit", pullRequestId=pull["pullRequestId"])
     offer = functools.partial(view.action, about=pull["revisionId"])
-    actions, caller_arn = (
-        [],
-        iam.format_session_arn(iam.get_caller(view.build_call("codecommit", "GetPullRequest"), 0).session),
-    )
+    actions = []
+    caller_arn = iam.format_session_arn(iam.get_caller(view.build_call("codecommit", "GetPullRequest"), 0).session)
     if caller_arn != pull["authorArn"] and await is_allowed(view, "UpdatePullRequestApprovalState", name):
         label, state = ("Revoke approval", "REVOKE") if caller_arn in approvers else ("Approve", "APPROVE")
         parameters = {"revisionId": pull["revisionId"], "approvalState": state}

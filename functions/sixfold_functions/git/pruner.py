@@ -96,7 +96,8 @@ class Pruner:
 
         Raises RepositoryBusyError if others use the repository, and other errors if it is not certain what is needed.
         """
-        path, settings = self._repositories.path(name), self._settings
+        path = self._repositories.path(name)
+        settings = self._settings
         async with packing.try_lock_objects(path, settings) as is_locked:
             if not is_locked:
                 raise _busy_error(name, "a repack or a checkout")
@@ -195,7 +196,8 @@ class _PipelineCommits:
 
 async def _list_pipeline_commits(process: Process) -> set[str]:
     """Returns the commits that an execution may still check out, for example in a retry or a rollback."""
-    bus, topic = process.require_bus(), PipelineStatusChanged.__event__.topic
+    bus = process.require_bus()
+    topic = PipelineStatusChanged.__event__.topic
     partition_count = (await bus.count_partitions([topic])).get(topic, 0)
     partitions = [TopicPartition(topic, index) for index in range(partition_count)]
     if not partitions or not any((await end_offsets(bus, partitions)).values()):

@@ -119,7 +119,8 @@ class PushEventPublisher:
             return []
         if any(update.old == reflog.NO_COMMIT for update in updates):
             await self._repositories.adopt_default_branch(name)  # before the events, whose consumers may ask for it
-        repository_id, batch = self._repositories.get_id(name), self._repositories.settings.publish_batch
+        repository_id = self._repositories.get_id(name)
+        batch = self._repositories.settings.publish_batch
         default_ref = bulk_push.HEADS + self._repositories.read_default_branch(name)
         bulk = bulk_push.find_bulk_updates(updates, default_ref)
         bulk_refs = {update.ref for update in bulk}
@@ -222,7 +223,8 @@ def _read_log(path: Path, position: reflog.PublishedPosition) -> tuple[int, str 
         return log_id, position.commit if position.commit == reflog.NO_COMMIT else None, reflog.parse_log(data)
     if start:
         first = data.find(b"\n") + 1
-        start, data = start + first, data[first:]
+        start = start + first
+        data = data[first:]
     lines = reflog.parse_log(data, start)
     before = next((line.new for line in lines if line.end == position.log_bytes and line.new == position.commit), None)
     if before is not None:

@@ -110,7 +110,8 @@ def parse_log(data: bytes, start: int = 0) -> list[ReflogLine]:
         match = _LINE.fullmatch(raw.rstrip(b"\n"))
         if match and raw.endswith(b"\n"):
             old, new, pusher = (group.decode(errors="replace") for group in match.groups()[:3])
-            options, pusher_id = _decode_options(match[4]), _decode_pusher_id(match[4])
+            options = _decode_options(match[4])
+            pusher_id = _decode_pusher_id(match[4])
             lines.append(ReflogLine(old, new, pusher, int(match[5]) * 1000, start, options, pusher_id))
     return lines
 

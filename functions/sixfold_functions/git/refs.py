@@ -55,7 +55,8 @@ async def update(
     The callback `on_allowed` runs after the change is allowed and before the ref moves. If publishing the event fails,
     the ref stays moved and the gateway publishes the event later.
     """
-    process, principal = call.process, call.call.principal
+    process = call.process
+    principal = call.call.principal
     repositories = client.open_repositories(process)
     path = repositories.path(repository)
     change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")

@@ -45,7 +45,8 @@ class NewRepository(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Route]:
     """Returns git's HTTP routes. Makes repository maintenance and the SSH server start and stop with the gateway."""
-    process, git_settings = gateway.process, settings or GitSettings()
+    process = gateway.process
+    git_settings = settings or GitSettings()
     repositories = client.GitRepositories(process.data_dir, git_settings)
     event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
     maintenance = RepositoryMaintenance(repositories, event_publisher, process.clock)
@@ -100,7 +101,8 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
         }
         return JSONResponse(description or missing, status_code=200 if description else 404)
 
-    http, lfs = SmartHttp(service), LfsApi(service)
+    http = SmartHttp(service)
+    lfs = LfsApi(service)
     return [
         Route(path="/git", endpoint=list_repositories),
         Route(path="/git", endpoint=create, methods=("POST",), body_bytes_max=BODY_BYTES_MAX),

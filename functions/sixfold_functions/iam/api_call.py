@@ -202,7 +202,8 @@ class RejectedCallLog:
             return
         now_s = self._clock.monotonic()
         if now_s >= self._window_ends_s:
-            self._window_ends_s, self._recorded = now_s + WINDOW_S, 0
+            self._window_ends_s = now_s + WINDOW_S
+            self._recorded = 0
         if self._recorded < WINDOW_RECORDS_MAX:
             self._recorded += 1
             await self._publish(record)
@@ -282,7 +283,8 @@ class ApiCall:
         """
         from sixfold.gateway.aws.endpoint import is_tls  # only a gateway has loaded it
 
-        scope, address = request.scope, request.client.host if request.client else ""
+        scope = request.scope
+        address = request.client.host if request.client else ""
         caller = (scope["principal"], address, "", scope.get("aws_region", ""), is_tls(scope))
         return Call(str(uuid.uuid4()), service, operation, parameters, *caller)
 

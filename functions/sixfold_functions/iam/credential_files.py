@@ -32,7 +32,8 @@ RENEWAL_SHARE = 0.5
 CHECK_S = 60.0
 """Interval at which the age of the credentials is checked, and a failed renewal is repeated. One long sleep would be
 late after the machine was suspended."""
-_FILE, _CA_FILE = "credentials.json", "ca.pem"
+_FILE = "credentials.json"
+_CA_FILE = "ca.pem"
 _NO_ENDPOINT = "set-aws-access-key-id-to-call-aws://none"
 """No client supports this scheme. So a call fails immediately and sends nothing, and its error has the advice."""
 

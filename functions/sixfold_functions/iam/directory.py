@@ -33,7 +33,9 @@ from sixfold_functions.shared.policy import document, trust_policy
 ACCOUNT = account.ACCOUNT
 """Number of the only account, to which everything belongs."""
 ROOT_ARN = f"arn:aws:iam::{ACCOUNT}:root"
-SESSION_S_MIN, SESSION_S_MAX, SESSION_S_DEFAULT = 900, 43_200, 3600
+SESSION_S_MIN = 900
+SESSION_S_MAX = 43_200
+SESSION_S_DEFAULT = 3600
 """Limits of DurationSeconds, as in AWS's STS API reference."""
 AUDIENCES_MAX = 100
 """The same limit as AWS's for client ids of a provider."""

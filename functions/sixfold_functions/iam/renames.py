@@ -106,7 +106,8 @@ def _iter_holders(directory: Directory, session: sessions.Session, rename: Renam
     for user in directory.users.values():
         is_renamed = rename.user is not None and rename.user.unique_id == user.unique_id
         if rename.user is not None and is_renamed:
-            old_keys, new_keys = _describe(user), _describe(rename.user)
+            old_keys = _describe(user)
+            new_keys = _describe(rename.user)
             user_before = user
             for key in rename.kms_keys:
                 statements = _select_statements(document.parse_key_policy(key.policy), key.principal_ids, user)
@@ -115,7 +116,8 @@ def _iter_holders(directory: Directory, session: sessions.Session, rename: Renam
         yield _Holder(f"user {user.name}", statements, _describe(user), new_keys if is_renamed else {})
     for old_arn, new_arn in rename.arns.items():
         if ":codepipeline:" in old_arn:
-            old_keys, new_keys = {"aws:SourceArn": (old_arn,)}, {"aws:SourceArn": (new_arn,)}
+            old_keys = {"aws:SourceArn": (old_arn,)}
+            new_keys = {"aws:SourceArn": (new_arn,)}
     for role in directory.roles.values():
         yield _Holder(f"role {role.name}", _list_statements(directory, role), _describe(role), {})
         if rename.user is not None and user_before is not None:

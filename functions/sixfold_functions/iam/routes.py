@@ -132,15 +132,14 @@ class InstanceCredentialsService:
             called_at_ms=clocks.now_ms(self._process.clock),
         )
         try:
-            keys, now_s = await get_session_keys(self._process), self._process.clock.now()
+            keys = await get_session_keys(self._process)
+            now_s = self._process.clock.now()
             directory = await read_directory(self._process)
             role = admin.get_instance_role(directory, instance)
             record = replace(record, resource=role.arn)
             request = assume_role.AssumeRoleRequest(role.arn, instance, min(role.session_s_max, SESSION_S_MAX))
-            caller, new_id = (
-                assume_role.build_service_caller(PASSED_TO, now_s, by_tls=by_tls),
-                sessions.generate_access_key_id(os.urandom),
-            )
+            caller = assume_role.build_service_caller(PASSED_TO, now_s, by_tls=by_tls)
+            new_id = sessions.generate_access_key_id(os.urandom)
             credentials = sessions.mint(keys, assume_role.assume(directory, caller, request, new_id, now_s), os.urandom)
         except AwsError as rejection:
             await self._recorder.record(replace(record, error_code=rejection.code, error_message=rejection.message))

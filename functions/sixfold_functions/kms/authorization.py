@@ -100,10 +100,8 @@ def get_usable_key(call: Call, usage: str = "", *, key_ref: str | None = None, a
 
     Checks the caller's permission, the key's state and, if `usage` is set, the key's usage.
     """
-    key_ref, action = (
-        reject_alias(call, call.get("KeyId", "") if key_ref is None else key_ref),
-        action or call.operation,
-    )
+    key_ref = reject_alias(call, call.get("KeyId", "") if key_ref is None else key_ref)
+    action = action or call.operation
     cache_key = (call.region.name, key_ref, call.operation, action, usage)
     cache = call.service.decision_cache
     cached = None if cache is None else cache.get(call.caller, cache_key)

@@ -23,7 +23,8 @@ Defaults = Mapping[str, tuple[str, Any]]
 """Maps condition keys (without `kms:`) to (request parameter, value if the parameter is missing). If that value is
 None, the request does not have the condition key."""
 
-ROTATION_DAYS, WINDOW_DAYS = 365, 30
+ROTATION_DAYS = 365
+WINDOW_DAYS = 30
 """AWS's defaults for the rotation period and for the waiting period before deletion."""
 _ALGORITHM: Defaults = {"EncryptionAlgorithm": ("EncryptionAlgorithm", key_types.SYMMETRIC)}
 _PAIR: Defaults = {**_ALGORITHM, "DataKeyPairSpec": ("KeyPairSpec", None)}

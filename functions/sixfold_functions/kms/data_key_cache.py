@@ -197,7 +197,8 @@ class DataKeyCache:
         `future` is a future on which other tasks wait if they need the same data key. This method completes it at the
         end. The waiting tasks then raise its error, or check the cache again if there is none, as after a cancellation.
         """
-        started_s, failure = self._clock.monotonic(), None
+        started_s = self._clock.monotonic()
+        failure = None
         try:
             key = await fetch()
             with self._lock:

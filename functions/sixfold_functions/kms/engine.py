@@ -145,7 +145,8 @@ class KeyEngine:
 
     def build_caller(self, authenticated: AuthenticatedSession) -> Caller:
         """Returns the caller that a session represents, with its current permissions."""
-        caller, session = authenticated.caller, authenticated.session
+        caller = authenticated.caller
+        session = authenticated.session
         return Caller(
             arn=identity.format_session_arn(session),
             kind=KINDS.get(session.kind, "AssumedRole"),

@@ -71,7 +71,8 @@ def read_settings(environment: Mapping[str, str]) -> Settings:
     Raises UsageError if a role is set without a token file, or a token file without a role.
     """
     variables = {name: environment.get(PREFIX + name, "") for name in VARIABLES}
-    role, token_file = variables["ROLE"], variables["TOKEN_FILE"]
+    role = variables["ROLE"]
+    token_file = variables["TOKEN_FILE"]
     if bool(role) != bool(token_file):
         raise errors.UsageError(
             f"{PREFIX}ROLE and {PREFIX}TOKEN_FILE must be set together: the token is needed to assume the role; "
@@ -123,7 +124,8 @@ class RoleKeys:
                         raise
                     self._renews_at_s = min(now_s + RENEWAL_RETRY_S, self._expires_at_s)
                     return self._client
-                self._expires_at_s, self._renews_at_s = session.expires_at_s, session.expires_at_s - RENEWAL_MARGIN_S
+                self._expires_at_s = session.expires_at_s
+                self._renews_at_s = session.expires_at_s - RENEWAL_MARGIN_S
                 if self._client is None:
                     client = KmsClient(
                         self._process.require_bus(), session, clock=self._process.clock, timeout_s=RESPONSE_TIMEOUT_S

@@ -18,7 +18,8 @@ from sixfold_functions.kms import key_store
 from sixfold_functions.kms.key_store import KeyStore, MaterialInfo
 
 Change = KeyChanged | AliasChanged | GrantChanged
-PRIMARY, REPLICA = "PRIMARY", "REPLICA"
+PRIMARY = "PRIMARY"
+REPLICA = "REPLICA"
 PENDING_REPLICA_DELETION = "PendingReplicaDeletion"
 """State of a primary key that waits for the deletion of its last replica. Its own waiting period starts after that."""
 

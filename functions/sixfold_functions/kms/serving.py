@@ -35,7 +35,8 @@ class StoredResult(msgspec.Struct, frozen=True):
 
 async def check_replay(request: KeyRequested, ctx: Context) -> None:
     """Stores the id of `request` to detect replays. Raises AwsError if the request was already handled."""
-    handled, row_key = ctx.table(STATE, int), f"request/{request.request_id}"
+    handled = ctx.table(STATE, int)
+    row_key = f"request/{request.request_id}"
     if await handled.get(row_key) is not None:
         raise AwsError(REPLAYED, "the request was already handled; send a new request")
     handled.put(row_key, clocks.now_ms(ctx.clock), ttl_s=REQUEST_TTL_S)
@@ -50,7 +51,8 @@ async def perform(
     """
     if not signed_requests.is_mutating(request.operation):
         return await engine.perform(request, parameters, caller)
-    results, row_key = ctx.table(STATE, StoredResult), _build_result_key(request, caller)
+    results = ctx.table(STATE, StoredResult)
+    row_key = _build_result_key(request, caller)
     if request.idempotency_key and (stored := await results.get(row_key)):
         return Outcome(aws_json.parse_result(request.operation, stored.result), stored.arn)
     outcome = await engine.perform(request, parameters, caller, await uncommitted_changes.list_changes(ctx))

@@ -36,7 +36,9 @@ from sixfold_functions.kms.operations.table import OPERATIONS
 RECIPIENT_BYTES = 32
 
 _SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-_REQUEST, _REPLY, _TRANSIT = b"sixfold kms request v1", b"sixfold kms answer v1", b"sixfold kms transit v1"
+_REQUEST = b"sixfold kms request v1"
+_REPLY = b"sixfold kms answer v1"
+_TRANSIT = b"sixfold kms transit v1"
 
 
 class InvalidReplyError(ValueError):

@@ -49,7 +49,8 @@ async def connect(
     socket = directory / "servers" / primary.server / "data" / engine.SOCKET
     addresses: list[Address] = [socket] if user == accounts.OPERATOR and socket.exists() else []
     addresses += [(primary.host, primary.port), (get_endpoint_host(database), database.port)]
-    password, problems = keys.derive_password(user) if password is None else password, []
+    password = keys.derive_password(user) if password is None else password
+    problems = []
     for address in addresses:
         tls = None if isinstance(address, Path) else keys.client_context()
         try:

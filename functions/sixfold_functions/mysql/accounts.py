@@ -208,7 +208,8 @@ async def describe_user(primary: protocol.Connection, account: Account) -> User:
         if (match := _GRANT.match(line)) is None:  # for a table or a routine, or a role of MariaDB
             roles.append(line.removeprefix("GRANT ").partition(" TO `")[0])
             continue
-        privileges, pattern = match[1], match[2]
+        privileges = match[1]
+        pattern = match[2]
         role = next((name for name in ROLES if set(ROLES[name]) == set(privileges.split(", "))), privileges)
         if pattern is None and privileges != "USAGE":
             roles.append(role if role == MONITOR else f"{privileges} on the server")

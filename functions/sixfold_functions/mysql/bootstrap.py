@@ -21,7 +21,8 @@ async def run(primary: protocol.Connection, schema: str, keys: Keys) -> None:
 
     The user `admin` gets no global privilege. Even those for monitoring show the statements of other users.
     """
-    admin, volume = accounts.Account(accounts.ADMIN), protocol.quote(keys.volume)
+    admin = accounts.Account(accounts.ADMIN)
+    volume = protocol.quote(keys.volume)
     password = accounts.format_password(keys.derive_password(accounts.ADMIN))
     if not await primary.query(_FIND_TABLE):
         await primary.execute(

@@ -121,7 +121,9 @@ class BulkInsertGuard:
         for event in events:
             kind = event[4]
             if kind == binlog.GTID:
-                self._tables, self._is_unchecked, self._is_ddl = set(), False, binlog.is_ddl(event)
+                self._tables = set()
+                self._is_unchecked = False
+                self._is_ddl = binlog.is_ddl(event)
             elif kind == _TABLE_MAP:
                 self._tables.add(parse_table_name(event))
             elif kind in _ROW_EVENTS:

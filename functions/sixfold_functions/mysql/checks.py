@@ -35,7 +35,8 @@ async def check_databases(process: Process) -> AsyncIterator[Problem]:
 
 def find_commit_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
     """Finds why a database cannot commit, or why its commits are not durable."""
-    name, primary = status.name, client.find_primary(status.servers)
+    name = status.name
+    primary = client.find_primary(status.servers)
     volume_fix = (
         f"start its storage nodes, or free their disks; see: sixfold volume status --volume {status.volume.volume}"
     )
@@ -84,7 +85,8 @@ def find_server_problems(status: client.DatabaseStatus) -> Iterator[Problem]:
 
 
 def _find_problems_of_server(name: str, server: DatabaseServerReported, *, has_standby: bool) -> Iterator[Problem]:
-    subject, process = f"server {server.server} of {name}", f"mysql.server.{name}.{server.server}"
+    subject = f"server {server.server} of {name}"
+    process = f"mysql.server.{name}.{server.server}"
     disk_fix = f"free some space or repair the disk of mysql/{name}/servers/{server.server} on {server.host}"
     if server.disk_problem:
         yield Problem(f"{subject} cannot store commits: {server.disk_problem}", disk_fix)

@@ -61,7 +61,8 @@ async def load_server_reports(process: Process, database: DatabaseDefined) -> li
 
     A server without a recent report is given the role `silent`. A replaced primary is given the role `stopped`.
     """
-    reports, now_ms = await topics.load_last_reports(process, database.name), clocks.now_ms(process.clock)
+    reports = await topics.load_last_reports(process, database.name)
+    now_ms = clocks.now_ms(process.clock)
     recent = {name: report for name, report in reports.items() if now_ms - report.at_ms <= SILENT_MS}
     epoch = max((report.epoch for report in recent.values()), default=0)
     servers = [
@@ -84,7 +85,8 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
         process.require_bus(), registry=process.registry, volume=database.volume, clock=process.clock
     ) as client:
         volume, servers = await asyncio.gather(client.status(), load_server_reports(process, database))
-    primary, address = find_primary(servers), database.external or database
+    primary = find_primary(servers)
+    address = database.external or database
     return DatabaseStatus(
         name=database.name,
         host=address.host,
@@ -214,8 +216,10 @@ async def switch_over(
 
     Withdraws the request when it ends. Raises DatabaseError after `timeout_s`, or if `server` fails again and again.
     """
-    clock, name = process.clock, database.name
-    deadline_s, renewal_s = clock.monotonic() + timeout_s, clock.monotonic()
+    clock = process.clock
+    name = database.name
+    deadline_s = clock.monotonic() + timeout_s
+    renewal_s = clock.monotonic()
     try:
         with Wait(f"handing over to server {server}", needs=f"mysql.server.{name}.{server}") as wait:
             while True:

@@ -33,9 +33,12 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 def write(process: Process, database: DatabaseDefined, keys: Keys) -> ConnectionInfo:
     """Writes the password, CA certificate and option files that MySQL clients need to connect, with mode 0600."""
-    directory, user = topics.get_database_directory(process.data_dir, database.name), accounts.ADMIN
-    host, keys = addresses.get_endpoint_host(database), keys.for_database(database)
-    schema, ca_file = topics.get_schema_name(database), directory / "ca.pem"
+    directory = topics.get_database_directory(process.data_dir, database.name)
+    user = accounts.ADMIN
+    host = addresses.get_endpoint_host(database)
+    keys = keys.for_database(database)
+    schema = topics.get_schema_name(database)
+    ca_file = directory / "ca.pem"
 
     def format_options(user: str, port: int) -> str:
         lines = (

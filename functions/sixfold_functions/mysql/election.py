@@ -13,17 +13,17 @@ from collections.abc import Sequence
 
 from sixfold_events.types.mysql import DatabaseServerReported
 
-STARTING, UNVERIFIED, REPLICA, PROMOTING, PRIMARY, STOPPED = (
-    "starting",
-    "unverified",
-    "replica",
-    "promoting",
-    "primary",
-    "stopped",
-)
+STARTING = "starting"
+UNVERIFIED = "unverified"
+REPLICA = "replica"
+PROMOTING = "promoting"
+PRIMARY = "primary"
+STOPPED = "stopped"
 RUNNING_ROLES = (UNVERIFIED, REPLICA, PROMOTING, PRIMARY)
 """The roles in which a server's MariaDB runs."""
-VERIFIED, PENDING, DIFFERENT = "verified", "pending", "different"
+VERIFIED = "verified"
+PENDING = "pending"
+DIFFERENT = "different"
 """Verdicts: a server equals the primary, has applied DDL that is not compared yet, or differs."""
 REPORT_MS = 250
 """Time between two reports of a server."""
@@ -56,12 +56,14 @@ class Election:
         self._claimants: list[str] = []
         """The servers that claim the role or have it, in the order of their claims."""
         self._vacant_since = 0
-        self._preferred, self._preferred_until = "", 0
+        self._preferred = ""
+        self._preferred_until = 0
 
     def on_status(self, report: DatabaseServerReported) -> None:
         """Updates the known state of the servers, and which of them leads, from one server's status report."""
         self._now += report.server == self.name
-        self._last_seen[report.server], self.reports[report.server] = self._now, report
+        self._last_seen[report.server] = self._now
+        self.reports[report.server] = report
         self._last_seen = {
             server: seen_at
             for server, seen_at in self._last_seen.items()
@@ -83,7 +85,8 @@ class Election:
 
     def prefer(self, server: str) -> None:
         """Notes a request to make `server` the primary. For a limited time, it ranks first in the election."""
-        self._preferred, self._preferred_until = server, self._now + PREFERENCE_REPORTS
+        self._preferred = server
+        self._preferred_until = self._now + PREFERENCE_REPORTS
 
     @property
     def requested(self) -> str:

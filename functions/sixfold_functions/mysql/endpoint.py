@@ -138,7 +138,8 @@ class _ProxySocket(asyncio.Protocol):
         self._on_connected(self)
 
     def join(self, other: _ProxySocket) -> None:
-        self.other, other.other = other.transport, self.transport
+        self.other = other.transport
+        other.other = self.transport
 
     def data_received(self, data: bytes) -> None:
         if self.other is None:
@@ -208,7 +209,8 @@ class Endpoint:
 
     async def run(self) -> None:
         """Serves until cancelled. Raises EngineError if a port is in use."""
-        loop, clock = asyncio.get_running_loop(), self._process.clock
+        loop = asyncio.get_running_loop()
+        clock = self._process.clock
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._close)
             for port, kind in enumerate(KINDS, self._database.port):
@@ -241,7 +243,8 @@ class Endpoint:
         task.add_done_callback(self._tasks.discard)
 
     async def _forward(self, client: _ProxySocket, kind: EndpointKind) -> None:
-        clock, name = self._process.clock, self._database.name
+        clock = self._process.clock
+        name = self._database.name
         deadline_s = clock.monotonic() + WAIT_S
         try:
             while clock.monotonic() < deadline_s and not client.closed.done():
@@ -311,7 +314,8 @@ class Endpoint:
 
 async def _connect(address: Address) -> _ServerSocket:
     """Connects to a server; to one on this machine from the address that it trusts. Raises OSError."""
-    loop, (host, port) = asyncio.get_running_loop(), address
+    loop = asyncio.get_running_loop()
+    (host, port) = address
     try:
         ipaddress.ip_address(host)
     except ValueError:

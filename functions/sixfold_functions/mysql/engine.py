@@ -314,7 +314,8 @@ class Engine:
         """
         versions.check_copyable(source.data, self.programs)
         login = f"[client]\nuser={OPERATOR}\npassword={self._keys.derive_password(OPERATOR)}\n"
-        program, target = self.programs.path("mariadb-backup"), f"--target-dir={data}"
+        program = self.programs.path("mariadb-backup")
+        target = f"--target-dir={data}"
         with open_memory_file(login.encode()) as options, _open_directory(source.data) as directory:
             defaults = f"--defaults-file={platform.get_descriptor_path(options)}"
             address = f"--socket={platform.get_descriptor_path(directory) / SOCKET}"
@@ -379,7 +380,8 @@ class Engine:
             self.port = _check_port(host, port)
         private_files.replace(self._running_marker, platform.read_boot_id())
         private_files.make_directory(self._temporary)
-        user, remote_user = f"'{OPERATOR}'@'localhost'", f"'{OPERATOR}'@'%'"
+        user = f"'{OPERATOR}'@'localhost'"
+        remote_user = f"'{OPERATOR}'@'%'"
         password = accounts.format_password(self._keys.derive_password(OPERATOR))
         init_sql = (
             "SET sql_log_bin=0, enforce_storage_engine=NULL;\n"

@@ -53,4 +53,6 @@ class DivergedError(DatabaseError):
 
     def __init__(self, message: str, *, good: int, bad: int, differs: bool = True) -> None:
         super().__init__(message)
-        self.good, self.bad, self.differs = good, bad, differs
+        self.good = good
+        self.bad = bad
+        self.differs = differs

@@ -101,7 +101,8 @@ class BlockerMonitor:
 
     async def check(self) -> None:
         """Looks for such clients if the replica lags. Call it after each update of the lag."""
-        member, clock = self._member, self._member.process.clock
+        member = self._member
+        clock = self._member.process.clock
         blockers = await self._engine.find_blockers() if member.report.lag_ms >= election.LAG_MS_MAX else []
         now_s = clock.monotonic()
         self._blocking_since_s = {session.id: self._blocking_since_s.get(session.id, now_s) for session in blockers}

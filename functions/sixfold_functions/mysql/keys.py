@@ -118,10 +118,12 @@ class Keys:
 
     def issue_server_pem(self, hosts: Iterable[str]) -> bytes:
         """Returns a new private key and its TLS certificate, as PEM. The certificate covers localhost and `hosts`."""
-        key, names = ec.generate_private_key(ec.SECP256R1()), dict.fromkeys(("localhost", "127.0.0.1", *hosts))
+        key = ec.generate_private_key(ec.SECP256R1())
+        names = dict.fromkeys(("localhost", "127.0.0.1", *hosts))
         authority = self._derive_authority(self.versions.get(CERTIFICATES, 0))
         certificate = authority.issue("127.0.0.1", key, x509.SubjectAlternativeName(map(_to_general_name, names)))
-        encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+        encoding = serialization.Encoding.PEM
+        form = serialization.PrivateFormat.PKCS8
         return certificate + key.private_bytes(encoding, form, serialization.NoEncryption())
 
     def build_server_context(self, hosts: Iterable[str]) -> ssl.SSLContext:
@@ -163,7 +165,8 @@ def create_provider(process: Process, origin: str) -> volumes.KeyProvider:
     `origin` names the database for which the key was made. A restored or cloned database keeps its source's `origin`.
     """
     settings = volumes.read_settings(process.options, os.environ, process.data_dir)
-    label, context = f"database {origin}", {"database": origin}
+    label = f"database {origin}"
+    context = {"database": origin}
     return volumes.KeyProvider(process.require_bus(), process.clock, settings, label=label, context=context)
 
 

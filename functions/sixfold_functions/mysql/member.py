@@ -78,7 +78,8 @@ class BinlogFeed:
         self._rejection: PositionError | None = None
         self._password = secrets.token_hex(16)  # MariaDB writes it to a file, so each process makes a new one
         self._sent: collections.deque[tuple[int, int]] = collections.deque(maxlen=100_000)
-        self._keys, self._names = keys, [host, *names]
+        self._keys = keys
+        self._names = [host, *names]
         self._passwords = {_LOCAL_USER: self._password, REPLICA: keys.derive_password(REPLICA)}
         self._tls = keys.build_server_context(self._names)
         self._server = BinlogServer(log, self._tls, self._passwords, self._on_delivery)
@@ -95,7 +96,9 @@ class BinlogFeed:
 
     async def attach(self, server: engine.Engine) -> None:
         """Makes the MariaDB `server` replicate from this binlog server."""
-        self.is_verified, self.sent_sequence, self._rejection = False, 0, None
+        self.is_verified = False
+        self.sent_sequence = 0
+        self._rejection = None
         self._sent.clear()
         await server.replicate(self.address, _LOCAL_USER, self._password)
 

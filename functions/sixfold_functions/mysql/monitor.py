@@ -58,7 +58,8 @@ class Monitor:
                 self._engine.settings.values = database.settings
 
     async def _repeat(self, step: Callable[[Connection], Awaitable[None]], interval_s: float) -> None:
-        member, clock = self._member, self._member.process.clock
+        member = self._member
+        clock = self._member.process.clock
         while True:
             try:
                 if member.report.role in election.RUNNING_ROLES:
@@ -81,8 +82,10 @@ class Monitor:
         await self._engine.scheduler.update(connection, is_enabled=is_enabled)
 
     async def _sample(self, connection: Connection) -> None:
-        member, engine = self._member, self._engine
-        revision, values = member.database.settings_revision, member.database.settings
+        member = self._member
+        engine = self._engine
+        revision = member.database.settings_revision
+        values = member.database.settings
         if (revision, values) != self._applied:
             await engine.settings.apply(connection)
             self._applied = revision, values

@@ -118,14 +118,16 @@ class ServerState(NamedTuple):
 
 def check_state(state: ServerState) -> list[Check]:
     """Checks the settings and the replication status of an external server. These checks are repeated each second."""
-    values, checks = state.values, []
+    values = state.values
+    checks = []
     for name, setting in SETTINGS.items():
         actual = values.get(name, "OFF")  # a server that was built without Galera has no `wsrep_on`
         is_met = int(actual) >= TIMEOUT_MS if name.endswith("timeout") else actual == setting.value
         line = "log_bin" if name == "log_bin" else f"{name}={setting.value}"
         fix = f"option file: {line}" if setting.needs_restart else f"SET GLOBAL {line};"
         checks.append(build_check(name, is_met, actual, setting.reason, fix))
-    domain, role = values["gtid_domain_id"], "MASTER" if values["rpl_status"] == "AUTH_MASTER" else "SLAVE"
+    domain = values["gtid_domain_id"]
+    role = "MASTER" if values["rpl_status"] == "AUTH_MASTER" else "SLAVE"
     other_replicas = int(values["rpl_semi_sync_master_clients"]) - state.has_recorder
     return [
         *checks,
@@ -308,7 +310,8 @@ class DurabilityMonitor:
         unacknowledged_count = state.values["rpl_semi_sync_master_no_tx"]
         if problems or self._was_broken or unacknowledged_count not in (self._unacknowledged_count, "0"):
             self._unconfirmed_sequence = int(state.position.rpartition("-")[2] or 0)
-        self._unacknowledged_count, self._was_broken = unacknowledged_count, bool(problems)
+        self._unacknowledged_count = unacknowledged_count
+        self._was_broken = bool(problems)
         if not problems and durable.sequence < self._unconfirmed_sequence:
             problems.append(f"commits up to number {self._unconfirmed_sequence} did not wait, and are not durable yet")
         return problems
@@ -343,7 +346,9 @@ async def read_log(log: TransactionLog, after: Gtid, last: Gtid) -> tuple[bytes,
     Reading stops at the end of the log record that completes the transaction `last`. Returns the last binlog event that
     was read, and whether any transaction was a single statement, such as DDL.
     """
-    event, has_statement, reached_last = b"", False, asyncio.Event()
+    event = b""
+    has_statement = False
+    reached_last = asyncio.Event()
 
     async def deliver(batch: EventBatch) -> None:
         nonlocal event, has_statement
@@ -414,12 +419,14 @@ class Protector:
         await self._member.lead(self._lead)
 
     async def _lead(self, recorder: Recorder) -> None:
-        self._failure, self._problems = "connects to the server", ["has not checked the server yet"]
+        self._failure = "connects to the server"
+        self._problems = ["has not checked the server yet"]
         self._member.update(role=election.PRIMARY, message=self._failure)
         await race(self._record(recorder), self._watch(recorder), self._member.wait_for_switchover())
 
     def _report(self) -> None:
-        member, message = self._member, "; ".join(filter(None, (self._failure, *self._problems)))
+        member = self._member
+        message = "; ".join(filter(None, (self._failure, *self._problems)))
         if re.sub(r"[\d,]", "", message) != re.sub(r"[\d,]", "", member.report.message):  # not for each new count
             if message:
                 member.logger.error("the server is not protected", action="mysql.protect.broken", error=message)
@@ -441,7 +448,8 @@ class Protector:
                     self._is_recording.set()
                     await recorder.run(stream)
             except (DatabaseError, OSError) as error:
-                self._failure, self._problems = f"nothing is recorded, so commits wait or are not durable: {error}", []
+                self._failure = f"nothing is recorded, so commits wait or are not durable: {error}"
+                self._problems = []
                 self._report()
                 is_permanent = not isinstance(error, ProtocolError)
             finally:
@@ -455,7 +463,9 @@ class Protector:
         because a server that has lost transactions reuses their GTIDs. So this compares the transaction's last binlog
         event, which has the time, the position in the file and the XID.
         """
-        log, last, durable_event = self._member.log, recorder.gtid, b""
+        log = self._member.log
+        last = recorder.gtid
+        durable_event = b""
         self._problems = ["has not checked the server yet"]
         async with connect(self._external, self._password) as server:
             async with limit_response_time():
@@ -485,7 +495,9 @@ class Protector:
 
         Connects only after `recorder` has connected, because `recorder` may need the server's last free connection.
         """
-        clock, monitor, has_snapshot = self._process.clock, DurabilityMonitor(), False
+        clock = self._process.clock
+        monitor = DurabilityMonitor()
+        has_snapshot = False
         snapshots = volumes.Snapshots(self._process, self._member.log.volume)
         while True:
             await self._is_recording.wait()

@@ -72,10 +72,12 @@ class LoginFilter:
 
     def add(self, data: bytes) -> bytes:
         """Adds data from the client, and returns what may be forwarded now. Raises ValueError."""
-        buffer, end = self._buffer, 0
+        buffer = self._buffer
+        end = 0
         buffer += data
         while not self.is_finished and len(buffer) >= end + 4:
-            length, sequence = int.from_bytes(buffer[end : end + 3], "little"), buffer[end + 3]
+            length = int.from_bytes(buffer[end : end + 3], "little")
+            sequence = buffer[end + 3]
             if sequence == 0 and not self._is_first_packet:
                 self.is_finished = True
             elif length > LOGIN_PACKET_BYTES_MAX:

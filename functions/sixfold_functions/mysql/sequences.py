@@ -166,7 +166,8 @@ async def _read(connection: Connection, name: str) -> Sequence:
 
 def _format_setval(sequence: Sequence, position: Position) -> str:
     """Returns a call that moves `sequence` to `position`. SETVAL never moves a sequence back."""
-    next_value, cycle_count = position.next_value, position.cycle_count
+    next_value = position.next_value
+    cycle_count = position.cycle_count
     if (sequence.last - next_value) * sequence.step < 0:
         return f"SETVAL({sequence.name}, {sequence.last}, 1, {cycle_count})"
     return f"SETVAL({sequence.name}, {next_value}, 0, {cycle_count})"

@@ -85,7 +85,8 @@ class Server:
             self._failures = FAILURES_MAX
             raise
         except DivergedError as error:
-            self._failures, self._divergence = FAILURES_MAX, error
+            self._failures = FAILURES_MAX
+            self._divergence = error
             self._member.update(verdict=election.DIFFERENT)
             raise
         except EngineError as error:
@@ -116,7 +117,8 @@ class Server:
         await self._process.stopping.wait()
 
     async def _start(self) -> None:
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         member.update(role=election.STARTING, proxy_networks=member.database.proxy_networks)
         if problem := await health.check_disk(member, engine):  # MariaDB would fail, and its files be replaced
             raise DatabaseError(f"{problem}; free some space or repair the disk, and the server starts by itself")
@@ -150,7 +152,8 @@ class Server:
         )
 
     async def _rebuild(self) -> None:
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         has_files = engine.has_files
         # After a crash of the machine, the files cannot tell their last transaction. But the first primary creates the
         # schema `sixfold` only after the volume has acknowledged its earlier statements.
@@ -176,7 +179,9 @@ class Server:
         with engine.replace_data_dir() as data:
             if not await snapshots.unpack_newest(self._process, member.database, member.keys, data):
                 await engine.install(data)
-        self._failures, self._applied, self._divergence = 0, START, None
+        self._failures = 0
+        self._applied = START
+        self._divergence = None
         if has_files:
             # A volume that is only shorter is not rejected: until a writer takes over, its known end can be too low.
             member.logger.warning(
@@ -246,7 +251,8 @@ class Server:
     # -- as a replica ---------------------------------------------------------------------------------------------
 
     async def _follow(self, until: asyncio.Task[None]) -> None:
-        member, clock = self._member, self._process.clock
+        member = self._member
+        clock = self._process.clock
         unverified_since_s = clock.monotonic()
         while not (await asyncio.wait([until], timeout=self._choose_poll_interval_s()))[0]:
             await self._poll_replication()
@@ -284,7 +290,8 @@ class Server:
             leader and leader.role == election.PRIMARY and leader.gtid == str(applied)
         ):
             member.update(failures=0)
-        self._applied, self._furthest = applied, max(self._furthest, applied.sequence)
+        self._applied = applied
+        self._furthest = max(self._furthest, applied.sequence)
         member.update(gtid=str(applied), lag_ms=member.feed.compute_lag_ms(applied, clocks.now_ms(self._process.clock)))
         member.update(needs_bootstrap=needs_bootstrap)
         # The lag covers only what the feed has sent. A feed that starts has not yet read what the server has missed.
@@ -302,7 +309,8 @@ class Server:
             self._member.feed.check()
         is_verified = await self._check_data(recorder.gtid)
         await engine.wait_for_gtid(recorder.gtid)
-        self._has_no_commits, self._may_be_last_primary = False, True
+        self._has_no_commits = False
+        self._may_be_last_primary = True
         async with engine.open_binlog_stream(recorder.gtid) as stream:
             recording = recorder.run(stream, engine.data, self._inspect_commits)
             await race(recording, self._accept_writes(recorder, is_verified=is_verified))
@@ -335,7 +343,8 @@ class Server:
             return True
         reason = "its last DDL is not compared with the former primary, so it waits for that one's files"
         if self._has_crashed_files:
-            self._failures, self._needs_crashed_files = FAILURES_MAX, True
+            self._failures = FAILURES_MAX
+            self._needs_crashed_files = True
             raise DatabaseError(reason)
         if not member.is_last_resort:
             raise _ClaimWithdrawnError(reason)
@@ -348,7 +357,8 @@ class Server:
         return False
 
     async def _accept_writes(self, recorder: Recorder, *, is_verified: bool) -> None:
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         await engine.bootstrap(topics.get_schema_name(member.database))
         await engine.prepare_comparisons(member.name, recorder.gtid, member.feed.ddl, is_verified=is_verified)
         # The first commit proves that commits reach the volume. It also takes the next GTID, so that a former primary
@@ -362,7 +372,8 @@ class Server:
         await race(self._serve_until_handover(recorder), health.watch_keys(member, engine))
 
     async def _serve_until_handover(self, recorder: Recorder) -> None:
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         pause_s = 0.0
         while True:
             await race(

@@ -71,7 +71,8 @@ _PERFORMANCE_SCHEMA_OPTIONS = (
     *("--loose-performance-schema-max-statement-stack=1", "--loose-performance-schema-max-memory-classes=0"),
 )
 """Keeps little more than the statement digests. The default tables take 140 MB on each server."""
-_REDO_LOG_MB_MIN, _REDO_LOG_MB_MAX = 32, 96
+_REDO_LOG_MB_MIN = 32
+_REDO_LOG_MB_MAX = 96
 """The size of the redo log limits the time of a crash recovery. With a large buffer pool, a small log costs more writes."""
 _ALIASES = {"transaction_isolation": "tx_isolation"}
 _REASONS = {

@@ -54,7 +54,8 @@ class Zone(NamedTuple):
 
 def read_zones() -> dict[Zone, list[str]]:
     """Returns each distinct zone of `tzdata` with its names."""
-    package, names_by_file = importlib.resources.files("tzdata"), dict[bytes, list[str]]()
+    package = importlib.resources.files("tzdata")
+    names_by_file = dict[bytes, list[str]]()
     for name in sorted((package / "zones").read_text().split()):
         names_by_file.setdefault((package / "zoneinfo" / name).read_bytes(), []).append(name)
     zones: dict[Zone, list[str]] = {}
@@ -105,7 +106,10 @@ async def load(primary: protocol.Connection) -> int:
     zones = await asyncio.to_thread(read_zones)
     await primary.execute("DO GET_LOCK('sixfold.time_zones', 3600)")
     (last_id,) = await primary.values("SELECT COALESCE(MAX(time_zone_id), 0) FROM mysql.time_zone")
-    ids, types, transitions, names = [], [], [], []
+    ids = []
+    types = []
+    transitions = []
+    names = []
     for zone_id, (zone, zone_names) in enumerate(zones.items(), int(last_id) + 1):
         first = zone.first._replace(is_dst=False)  # before the first transition, MariaDB uses the first standard time
         local_times = list(dict.fromkeys([first, *(local_time for _, local_time in zone.transitions)]))

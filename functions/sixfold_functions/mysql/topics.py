@@ -95,7 +95,8 @@ async def load_definition(process: Process, name: str) -> DatabaseDefined:
 
 async def follow_definition(process: Process, database: DatabaseDefined) -> AsyncIterator[DatabaseDefined]:
     """Yields the current definition of `database`, and again whenever it may have changed. Raises BusError."""
-    bus, partition = process.require_bus(), TopicPartition(DATABASES.name, 0)
+    bus = process.require_bus()
+    partition = TopicPartition(DATABASES.name, 0)
     async with bus.assign([partition]) as consumer:
         await consumer.seek(partition, (await bus.offsets(partition))[1])
         while True:
@@ -135,7 +136,8 @@ async def follow_definitions(process: Process) -> AsyncIterator[DatabaseDefined]
 
 
 async def _follow(process: Process, topic: TopicSpec, start: Start) -> AsyncIterator[Event]:
-    bus, partition = process.require_bus(), TopicPartition(topic.name, 0)
+    bus = process.require_bus()
+    partition = TopicPartition(topic.name, 0)
     await bus.create_topics([topic])
     async with bus.assign([partition], start=start) as consumer:
         while True:
@@ -157,7 +159,8 @@ async def load_last_reports(process: Process, name: str) -> dict[str, DatabaseSe
 
     Only the newest records are read, so a server that has not reported for a long time is missing.
     """
-    bus, partition = process.require_bus(), TopicPartition(build_servers_topic(name).name, 0)
+    bus = process.require_bus()
+    partition = TopicPartition(build_servers_topic(name).name, 0)
     await bus.create_topics([build_servers_topic(name)])
     start, end = await bus.offsets(partition)
     reports: dict[str, DatabaseServerReported] = {}
@@ -184,7 +187,8 @@ async def publish_to_backups(process: Process, event: Event) -> None:
 
 async def load_backup_events(process: Process, volume: str, event_type: type[BackupEvent]) -> list[BackupEvent]:
     """Returns the events of a type about the backup of `volume`: the last one for each key. Raises BusError."""
-    bus, events = process.require_bus(), dict[bytes | None, BackupEvent]()
+    bus = process.require_bus()
+    events = dict[bytes | None, BackupEvent]()
 
     def apply(event: Event) -> None:
         if isinstance(event, event_type) and event.volume == volume:

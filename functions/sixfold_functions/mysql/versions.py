@@ -78,7 +78,8 @@ def check_not_newer(data: Path, programs: debian.Programs) -> None:
 
 def check_copyable(data: Path, programs: debian.Programs) -> None:
     """Raises VersionError unless `mariadb-backup` of `programs` can copy the server that runs on `data`."""
-    series, installed = _read_series(data, *_UPGRADE_FILES), read_program_series(programs)
+    series = _read_series(data, *_UPGRADE_FILES)
+    installed = read_program_series(programs)
     if series not in (None, installed):
         raise VersionError(
             f"expected mariadb-backup {series}, like the running primary, found {installed}. Restart the servers, so that "

@@ -32,9 +32,11 @@ async def build_requests(process: Process, change: triggers.Change, event_id: st
         outcome = "updated" if change.change == "UPDATED" else "merged" if change.merged_commit else "closed"
         reason = f"pull request {change.pull_request_id} was {outcome}"
     elif change.new == NO_COMMIT:
-        ref, reason = change.ref, f"{change.ref.split('/', 2)[-1]} was deleted"
+        ref = change.ref
+        reason = f"{change.ref.split('/', 2)[-1]} was deleted"
     else:
-        ref, reason = change.ref, f"a forced push removed the commit from {change.ref.split('/', 2)[-1]}"
+        ref = change.ref
+        reason = f"a forced push removed the commit from {change.ref.split('/', 2)[-1]}"
         commits = await _list_removed_commits(repositories, repository, change)
         if not commits:
             return []

@@ -187,4 +187,6 @@ class Catalog(Entries):
 
 
 STORE = Store(PipelineCatalogChanged, Catalog)
-read, lock, write = STORE.read, STORE.lock, STORE.write
+read = STORE.read
+lock = STORE.lock
+write = STORE.write

@@ -36,11 +36,14 @@ async def build_statuses(
     if isinstance(change, GitPushed):
         if change.new == NO_COMMIT or not change.ref.startswith("refs/heads/"):
             return []
-        commit, ref, destination_ref = change.new, change.ref, ""
+        commit = change.new
+        ref = change.ref
+        destination_ref = ""
     else:
         if change.change == "CLOSED":
             return []
-        commit, destination_ref = change.source_commit, change.destination_ref
+        commit = change.source_commit
+        destination_ref = change.destination_ref
         ref = f"refs/pull/{change.pull_request_id}/head"
     repositories = await process.resources.get(git.open_repositories)
     repository = repositories.find_name(change.repository_id, change.repository)
@@ -74,7 +77,8 @@ async def _evaluate(
     process: Process, repositories: git.GitRepositories, change: triggers.Change, requests: Sequence[PipelineTriggered]
 ) -> dict[str, _Result]:
     """Returns the results of the pipelines that do not start, by their names."""
-    pipeline_catalog, matcher = await catalog.read(process), triggers.Matcher(repositories, change)
+    pipeline_catalog = await catalog.read(process)
+    matcher = triggers.Matcher(repositories, change)
     started = {request.pipeline for request in requests if not (request.ignored or request.declaration)}
     watchers: dict[str, GitConfiguration] = {}
     for name, _, filters, _ in triggers.find_watchers(pipeline_catalog, repositories, change.repository):

@@ -125,7 +125,9 @@ def parse(
 
 def _parse_filters(value: Value | None, default_branch: str) -> GitConfiguration:
     on = value.fields(("branches", "tags", "paths", "pull_requests")) if value else {}
-    paths, push, pull_requests = _parse_patterns(on.get("paths")), [], []
+    paths = _parse_patterns(on.get("paths"))
+    push = []
+    pull_requests = []
     if "branches" in on or not (on.keys() - {"paths"}):
         branches = _parse_patterns(on.get("branches")) or Patterns(includes=[default_branch])
         push.append(Filter(branches=branches, file_paths=paths))
@@ -173,7 +175,8 @@ class _StageReader:
     def read_stage(self, value: Value) -> Stage:
         fields = value.fields(("name", "actions", *_RESULTS), ("name", "actions"))
         before_entry = self._read_conditions("before_entry", fields)
-        items, orders = _parse_list(fields["actions"], "actions"), [0]
+        items = _parse_list(fields["actions"], "actions")
+        orders = [0]
         for item in items:
             run_order = item.entries().get("run_order")
             orders.append(run_order.number(1, 999) if run_order else orders[-1] + 1)

@@ -173,7 +173,8 @@ class PipelineStateMachine:
 
     def move(self, execution: Execution, cause: Cause) -> None:
         """Moves `execution` to the phase that the table `TRANSITIONS` gives for its current phase and `cause`."""
-        old, status = execution.phase, execution.status
+        old = execution.phase
+        status = execution.status
         execution.phase = new = TRANSITIONS[old, cause]
         execution.changed_at_ms = self.now_ms
         if cause is Cause.ADMITTED:
@@ -189,7 +190,9 @@ class PipelineStateMachine:
             self._set_stage(execution, SUCCEEDED if old is Phase.VERIFYING else model.SKIPPED)
             execution.position += new is Phase.WAITING
         elif new is Phase.WAITING:
-            execution.reason, execution.cancellation, execution.failed_others = "", "", []
+            execution.reason = ""
+            execution.cancellation = ""
+            execution.failed_others = []
             self.pipeline.active.insert(0, execution.id)
         elif new in _STAGE_STATUS and old is not Phase.WAITING:
             self._set_stage(execution, _STAGE_STATUS[new])
@@ -218,7 +221,8 @@ class PipelineStateMachine:
     # One method for each phase. Each returns the cause of the next transition, or None to wait.
 
     def _wait(self, execution: Execution) -> Cause | None:
-        declaration, position = execution.declaration, execution.position
+        declaration = execution.declaration
+        position = execution.position
         if self.is_outdated(execution):
             execution.reason = "the pipeline was updated"
             return Cause.OUTDATED
@@ -274,7 +278,8 @@ class PipelineStateMachine:
         return None if result is None else Cause.NOT_PASSED if result else _get_exit_cause(execution, Cause.PASSED)
 
     def _recover(self, execution: Execution) -> Cause | None:
-        declared, state = execution.stage.get_conditions(ON_FAILURE), execution.stages[execution.stage.name]
+        declared = execution.stage.get_conditions(ON_FAILURE)
+        state = execution.stages[execution.stage.name]
         result = declared.result or self._check(execution, ON_FAILURE)
         if result is None:
             return None
@@ -300,7 +305,8 @@ class PipelineStateMachine:
         condition says to do, for example `FAIL` or `SKIP`.
         """
         stage = execution.stage
-        states, conditions = execution.stages[stage.name].conditions, stage.get_conditions(kind).conditions
+        states = execution.stages[stage.name].conditions
+        conditions = stage.get_conditions(kind).conditions
         if not conditions or execution.rollback_to or states.get(kind) == model.OVERRIDDEN:
             return ""
         states[kind] = IN_PROGRESS
@@ -402,7 +408,8 @@ class PipelineStateMachine:
             self.end(execution, run, FAILED, str(error))
             return run
         self._work_bytes += size
-        run.configuration, run.inputs = action_work.action.configuration, action_work.inputs
+        run.configuration = action_work.action.configuration
+        run.inputs = action_work.inputs
         if execution.in_file and execution.origin and action.action_type_id.category == "Source":
             run.variables, run.artifacts = work.build_source_outputs(action, execution.origin)
             run.external_id = execution.origin.commit
@@ -432,7 +439,8 @@ class PipelineStateMachine:
 
     def end(self, execution: Execution, run: Run, status: str, summary: str) -> None:
         """Ends the run of an action or rule with `status` and `summary`, cancels its timer, and announces the end."""
-        run.status, run.summary = status, summary[:SUMMARY_CHARS_MAX]
+        run.status = status
+        run.summary = summary[:SUMMARY_CHARS_MAX]
         run.changed_at_ms = execution.changed_at_ms = self.now_ms
         self.timers[run.id] = None
         self._announce(execution, run.stage, run)
@@ -531,7 +539,8 @@ def _must_finish_stage(execution: Execution) -> bool:
     """Returns whether a stop would leave the deployments of the current stage half done, or without their rollback."""
     if execution.phase is Phase.WAITING:
         return False
-    stage, runs = execution.stage, execution.get_current_runs(execution.stage.name)
+    stage = execution.stage
+    runs = execution.get_current_runs(execution.stage.name)
     deployments = {action.name for action in stage.actions if action.action_type_id.category == "Deploy"}
     running = {name for name, run in runs.items() if run.status == IN_PROGRESS}
     if running & deployments:

@@ -115,7 +115,8 @@ async def _follow_repository(machine: PipelineStateMachine, request: requests.Re
     Raises RejectionError for a `pipeline.yaml` whose pipeline was deleted while the request waited.
     """
     origin = request.origin if isinstance(request, PipelineTriggered) else None
-    repository_id, name = to_repository_id(request.pipeline), ""
+    repository_id = to_repository_id(request.pipeline)
+    name = ""
     if repository_id and (origin or machine.declaration):
         repositories = await ctx.process.resources.get(git.open_repositories)
         name = repositories.find_name(repository_id, origin.repository if origin else machine.pipeline.name)

@@ -14,20 +14,29 @@ import msgspec
 from sixfold_events.types.pipeline import Artifact, Origin
 from sixfold_events.unique_ids import PipelineId
 
-IN_PROGRESS, SUCCEEDED, FAILED, ABANDONED = "InProgress", "Succeeded", "Failed", "Abandoned"
-SKIPPED, OVERRIDDEN = "Skipped", "Overridden"
-ACTION, BEFORE_ENTRY, ON_SUCCESS, ON_FAILURE = "ACTION", "BEFORE_ENTRY", "ON_SUCCESS", "ON_FAILURE"
+IN_PROGRESS = "InProgress"
+SUCCEEDED = "Succeeded"
+FAILED = "Failed"
+ABANDONED = "Abandoned"
+SKIPPED = "Skipped"
+OVERRIDDEN = "Overridden"
+ACTION = "ACTION"
+BEFORE_ENTRY = "BEFORE_ENTRY"
+ON_SUCCESS = "ON_SUCCESS"
+ON_FAILURE = "ON_FAILURE"
 """Kinds of runs: an action, or a rule of one of a stage's three conditions."""
 GIT_PROVIDERS = ("CodeCommit", "CodeStarSourceConnection", "GitHub")
 BUILD_PROVIDERS = ("CodeBuild", "Commands")
-DEPLOY_PROVIDER, RELEASE_PROVIDER = "CodeDeploy", "SixfoldRelease"
+DEPLOY_PROVIDER = "CodeDeploy"
+RELEASE_PROVIDER = "SixfoldRelease"
 DEPLOY_PROVIDERS = (DEPLOY_PROVIDER, RELEASE_PROVIDER)
 LAMBDA_PROVIDERS = ("Lambda", "LambdaInvoke")
 VALUE_PREFIX = "SIXFOLD_VALUE_"
 """Prefix of the environment variables that take the place of `#{…}` in the commands of a build."""
 DECLARATION_BYTES_MAX = 200_000
 """Maximum size of a declaration as JSON. Each execution has a copy, and must fit into one record."""
-RETENTION, RETENTION_MAX = 100, 1000
+RETENTION = 100
+RETENTION_MAX = 1000
 """Default and maximum number of executions that a pipeline keeps, with their artifacts.
 
 An older one is also kept while it runs, or if it was the last to enter a stage or to succeed in it.

@@ -72,7 +72,8 @@ async def _build_approval_actions(view: View, name: str, stage: str, action: Any
         runs = (execution.run(token) for execution in (await client.read_history(view.process)).search(token))
         message = next((str(run.configuration.get("CustomData", "")) for run in runs if run), "")
         message = blocks.shorten(message, _DETAIL_CHARS_MAX)
-    offer, subject = functools.partial(view.action, about=token, prompt="Comment"), f"{action['actionName']} of {name}"
+    offer = functools.partial(view.action, about=token, prompt="Comment")
+    subject = f"{action['actionName']} of {name}"
     return [
         offer("Approve", functools.partial(submit, "Approved"), confirm=f"Approve {subject}? {message}", tone="good"),
         offer("Reject", functools.partial(submit, "Rejected"), confirm=f"Reject {subject}?", tone="bad"),
@@ -101,7 +102,9 @@ async def _build_stop_actions(view: View, name: str, execution: Any) -> list[Act
 
 
 async def _build_stage_actions(view: View, name: str, state: Any, *, is_source: bool) -> list[Action]:
-    stage, latest, actions = state["stageName"], state.get("latestExecution"), []
+    stage = state["stageName"]
+    latest = state.get("latestExecution")
+    actions = []
     if latest is None or latest["status"] == model.IN_PROGRESS:
         return []
     call = functools.partial(view.call, "codepipeline", pipelineName=name, stageName=stage)
@@ -163,9 +166,11 @@ async def _render(view: View) -> Page:
 async def _render_pipeline(view: View, name: str) -> Page:
     stages = []
     for index, state in enumerate(await _fetch_stages(view, name)):
-        steps, execution = [], state.get("latestExecution", {}).get("pipelineExecutionId", "")
+        steps = []
+        execution = state.get("latestExecution", {}).get("pipelineExecutionId", "")
         for action in state["actionStates"]:
-            latest, title = action.get("latestExecution", {}), action["actionName"]
+            latest = action.get("latestExecution", {})
+            title = action["actionName"]
             detail = await _render_detail(view, latest.get("actionExecutionId", ""), latest.get("summary", ""))
             detail += await _build_approval_actions(view, name, state["stageName"], action)
             steps.append(
@@ -230,10 +235,8 @@ async def _render_execution(view: View, name: str, execution: str) -> Page:
             bytes_max = blocks.TEXT_CHARS_MAX + 1  # with one more, the title says that the log was cut
             log = await asyncio.to_thread(logs.read_tail, view.process.data_dir, run["actionExecutionId"], bytes_max)
             page_blocks.append(blocks.text(f"Log of {run['actionName']}", log, "log"))
-    trail, actions = (
-        [link("Pipelines", "pipelines"), _link_pipeline(name)],
-        await _build_stop_actions(view, name, description),
-    )
+    trail = [link("Pipelines", "pipelines"), _link_pipeline(name)]
+    actions = await _build_stop_actions(view, name, description)
     refresh_s = 1.0 if description["status"] == model.IN_PROGRESS else 5.0
     return Page(
         _format_subject(description),

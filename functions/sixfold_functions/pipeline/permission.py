@@ -37,12 +37,14 @@ async def assume_role(process: Process, work: Work) -> iam.Session | None:
     """
     if not work.role_arn:
         return None
-    directory, now_s = await iam.read_directory(process), process.clock.now()
+    directory = await iam.read_directory(process)
+    now_s = process.clock.now()
     name = work.role_arn.rpartition("/")[2]
     ref = work.concurrency_group or (work.origin.ref if work.origin else "")
 
     repository_id = to_repository_id(work.pipeline_id)
-    pipeline, trusted_names = work.pipeline, [work.pipeline]
+    pipeline = work.pipeline
+    trusted_names = [work.pipeline]
     if repository_id is not None and name in directory.roles:
         pipeline = git.open_repositories(process).find_name(repository_id, work.pipeline)
         if not pipeline:

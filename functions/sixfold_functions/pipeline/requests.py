@@ -122,9 +122,11 @@ def _parse_declaration(text: str) -> Declaration:
 
 
 def _replace_declaration(machine: PipelineStateMachine, new: Declaration, *, in_file: bool) -> None:
-    pipeline, old = machine.pipeline, machine.declaration
+    pipeline = machine.pipeline
+    old = machine.declaration
     machine.declaration = msgspec.structs.replace(new, version=old.version + 1 if old else 1)
-    pipeline.defined, pipeline.in_file = pipeline.sequence + 1, in_file
+    pipeline.defined = pipeline.sequence + 1
+    pipeline.in_file = in_file
     pipeline.incarnation = pipeline.incarnation or pipeline.defined
     pipeline.created_at_ms = pipeline.created_at_ms or machine.now_ms
     names = {stage.name for stage in new.stages}
@@ -160,7 +162,8 @@ def _define(machine: PipelineStateMachine, request: PipelineDefined) -> None:
 
 
 def _trigger(machine: PipelineStateMachine, request: PipelineTriggered) -> None:
-    pipeline, origin = machine.pipeline, request.origin
+    pipeline = machine.pipeline
+    origin = request.origin
     if request.execution in machine.executions:
         return
     in_file = bool(request.declaration or request.problem)
@@ -332,7 +335,8 @@ def _retry(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
 
 
 def _override(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
-    execution, kind = _find_in_stage(machine, request), request.option
+    execution = _find_in_stage(machine, request)
+    kind = request.option
     states = execution.stages.get(request.stage, model.StageRun()).conditions if execution else {}
     phase = Phase.ENTERING if kind == model.BEFORE_ENTRY else Phase.VERIFYING
     allowed = {(phase, IN_PROGRESS), (Phase.FAILED, FAILED)}
@@ -353,7 +357,8 @@ def _override(machine: PipelineStateMachine, request: PipelineSignalled) -> None
 def _rollback(machine: PipelineStateMachine, request: PipelineSignalled) -> None:
     if request.option in machine.executions:
         return
-    target, stage = machine.executions.get(request.execution), request.stage
+    target = machine.executions.get(request.execution)
+    stage = request.stage
     _check_stage(machine, request, target.declaration if target else _require_declaration(machine))
     if target is None:
         raise RejectionError(
@@ -433,9 +438,13 @@ def _report(machine: PipelineStateMachine, report: ActionReported) -> None:
             machine.interrupt(execution, run, FAILED, f"the execution would exceed {EXECUTION_BYTES_MAX} bytes")
             return
         report = msgspec.structs.replace(report, summary=report.summary[:_SHORT_CHARS], log_tail="", external_id="")
-    run.external_id, run.percent = report.external_id[:1500] or run.external_id, report.percent or run.percent
-    run.starts, run.actor, run.error_code = max(run.starts, report.starts), report.actor, report.error_code[:100]
-    run.summary, run.changed_at_ms = report.summary[:SUMMARY_CHARS_MAX] or run.summary, machine.now_ms
+    run.external_id = report.external_id[:1500] or run.external_id
+    run.percent = report.percent or run.percent
+    run.starts = max(run.starts, report.starts)
+    run.actor = report.actor
+    run.error_code = report.error_code[:100]
+    run.summary = report.summary[:SUMMARY_CHARS_MAX] or run.summary
+    run.changed_at_ms = machine.now_ms
     if report.status == ABANDONED:
         machine.interrupt(execution, run, FAILED, report.summary)
     elif report.status == IN_PROGRESS:
@@ -447,7 +456,8 @@ def _report(machine: PipelineStateMachine, report: ActionReported) -> None:
     elif run.job and report.continuation_token:
         _continue(machine, execution, run, report)
     else:
-        run.variables, run.artifacts = report.variables, {**run.artifacts, **report.artifacts}
+        run.variables = report.variables
+        run.artifacts = {**run.artifacts, **report.artifacts}
         machine.end(execution, run, SUCCEEDED, report.summary)
         # A role can trust a branch. If the caller chose a revision, only that source may set the origin. Otherwise the
         # chosen commit would get the trust of another source's branch.
@@ -457,7 +467,8 @@ def _report(machine: PipelineStateMachine, report: ActionReported) -> None:
 
 
 def _check_job(execution: Execution, run: Run, report: ActionReported) -> None:
-    job, name = run.job, f"Job with id {report.job}"
+    job = run.job
+    name = f"Job with id {report.job}"
     has_ended = job is None or job.id != report.job or run.status != IN_PROGRESS
     if report.status == IN_PROGRESS:
         if job is None or has_ended:

@@ -38,7 +38,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
     """Registers CodePipeline's API at the gateway. Returns the HTTP routes for logs, artifacts and webhooks."""
     frame.serve(gateway, service.CODEPIPELINE)
     gateway.aws_alternatives.update(_ALTERNATIVES)
-    path, principal_kinds = "/pipelines/{pipeline}/runs/{run}/log", ("operator", "user", "role", "federated")
+    path = "/pipelines/{pipeline}/runs/{run}/log"
+    principal_kinds = ("operator", "user", "role", "federated")
     permission = Permission((READ_LOG,), (catalog.to_arn("*"),))
     log = Route(path=path, endpoint=_LogEndpoint(gateway).read, allow=principal_kinds, permission=permission)
     return (log, *artifact_store.routes(gateway), *webhooks.routes(gateway), *connections.routes(gateway))
@@ -54,7 +55,9 @@ class _LogEndpoint:
 
     async def read(self, request: Request) -> Response:
         """Streams a log as text. With `?follow=true`, the response ends when the build does."""
-        process, name, run = self._process, request.path_params["pipeline"], request.path_params["run"]
+        process = self._process
+        name = request.path_params["pipeline"]
+        run = request.path_params["run"]
         await self._authorize(request, name)
         history = await client.read_history(process)
         pipeline_id = history.pipeline(name).id

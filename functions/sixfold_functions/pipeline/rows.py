@@ -55,7 +55,8 @@ class PipelineRows:
 
         The pipeline is published last, so a reader that sees it has already seen the executions.
         """
-        before, pipeline = await self._get_pipeline(), machine.pipeline
+        before = await self._get_pipeline()
+        pipeline = machine.pipeline
         if not (before.defined or pipeline.defined):
             return
         if pipeline.defined != before.defined:
@@ -115,7 +116,8 @@ class PipelineRows:
         return old_ids
 
     def _define(self, machine: PipelineStateMachine, request: requests.Request) -> None:
-        declaration, pipeline = machine.declaration, machine.pipeline
+        declaration = machine.declaration
+        pipeline = machine.pipeline
         if declaration is None:
             self._declarations.delete(f"{self._key}/declaration")
             self._ctx.emit(catalog.STORE.to_event(catalog.PIPELINES.delete(self._key)))

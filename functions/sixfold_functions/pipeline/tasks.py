@@ -144,7 +144,8 @@ async def _fetch_source(process: Process, work: Work) -> Outcome:
 
 
 async def _deploy(process: Process, work: Work) -> Outcome:
-    application, group = _require_setting(work, "ApplicationName"), _require_setting(work, "DeploymentGroupName")
+    application = _require_setting(work, "ApplicationName")
+    group = _require_setting(work, "DeploymentGroupName")
     if work.role_arn or not work.by_operator:
         arn = f"arn:aws:codedeploy:{account.REGION}:{account.ACCOUNT}:deploymentgroup:{application}/{group}"
         tags = await deploy.read_group_tags(process, application, group)
@@ -276,7 +277,8 @@ def _has_year(field: str, year: int) -> bool:
 
 
 async def _check_alarm(process: Process, work: Work) -> Outcome:
-    name, configuration = _require_setting(work, "AlarmName"), work.action.configuration
+    name = _require_setting(work, "AlarmName")
+    configuration = work.action.configuration
     minutes = configuration.get("WaitTime", "0")
     if not (minutes.isdecimal() and len(minutes) <= 4 and int(minutes) <= 24 * 60):
         raise ConfigurationError(f"WaitTime is {minutes[:50]!r}; expected 0 to 1440 minutes")
@@ -287,7 +289,8 @@ async def _check_alarm(process: Process, work: Work) -> Outcome:
         raise ConfigurationError(f"there is no alarm {name[:255]}; list them with `sixfold deploy alarm list`")
     if state.failed or state.value in re.findall(r"\w+", configuration.get("AlarmStates", "ALARM")):
         return build_report(work, FAILED, f"alarm {name} is {state.value}: {state.reason}")
-    now_s, ends_s = process.clock.now(), work.started_at_ms / 1000 + 60 * int(minutes)
+    now_s = process.clock.now()
+    ends_s = work.started_at_ms / 1000 + 60 * int(minutes)
     if now_s >= ends_s:
         return build_report(work, SUCCEEDED, f"alarm {name} is {state.value}")
     if await _has_ended(process, work):

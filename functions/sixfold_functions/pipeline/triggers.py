@@ -34,7 +34,8 @@ from sixfold_functions.shared.policy.wildcards import matches_path
 
 Change = GitPushed | PullRequestChanged
 MESSAGE_CHARS_MAX = 1000
-SKIP_OPTION, VARIABLE_OPTION = "ci.skip", "ci.variable="
+SKIP_OPTION = "ci.skip"
+VARIABLE_OPTION = "ci.variable="
 """Push options, spelled as at GitLab."""
 
 
@@ -311,7 +312,8 @@ class Matcher:
 
     async def _list_changed_paths(self) -> list[str] | None:
         """Returns None if they are unknown. Raises GitError, also if a forced push shares no commit with the old ones."""
-        change, repositories = self._change, self._repositories
+        change = self._change
+        repositories = self._repositories
         old, new = (
             (change.old, change.new) if isinstance(change, GitPushed) else (change.merge_base, change.source_commit)
         )

@@ -51,7 +51,8 @@ def build_work(execution: Execution, run: Run) -> Work:
 
     Variables in the settings are replaced by their values. Raises UnresolvedError for an unknown variable or artifact.
     """
-    action, earlier_runs = execution.get_action(run), list_succeeded_runs(execution)
+    action = execution.get_action(run)
+    earlier_runs = list_succeeded_runs(execution)
     artifacts = {name: artifact for earlier_run in earlier_runs for name, artifact in earlier_run.artifacts.items()}
     for declared_input in action.input_artifacts:
         if declared_input.name not in artifacts:

@@ -329,7 +329,8 @@ class _Api:
         return paginate(numbers, max(0, request.get_number("offset", 0)), request.get_number("limit", -1))
 
     async def version(self, request: ApiRequest) -> Any:
-        state, subject = await self.store.read(), request.get_path_param("subject")
+        state = await self.store.read()
+        subject = request.get_path_param("subject")
         subject_version = subject_rules.get_version(
             state, subject, request.get_path_param("version"), deleted=request.get_flag("deleted")
         )
@@ -356,17 +357,16 @@ class _Api:
         )
 
     async def delete_subject(self, request: ApiRequest) -> Any:
-        subject, permanent = request.get_path_param("subject"), request.get_flag("permanent")
+        subject = request.get_path_param("subject")
+        permanent = request.get_flag("permanent")
         return await self.store.write(
             lambda state, now: subject_rules.delete_subject(state, subject, now, permanent=permanent)
         )
 
     async def delete_version(self, request: ApiRequest) -> Any:
-        subject, version, permanent = (
-            request.get_path_param("subject"),
-            request.get_path_param("version"),
-            request.get_flag("permanent"),
-        )
+        subject = request.get_path_param("subject")
+        version = request.get_path_param("version")
+        permanent = request.get_flag("permanent")
         return await self.store.write(
             lambda state, now: subject_rules.delete_version(state, subject, version, now, permanent=permanent)
         )
@@ -404,16 +404,15 @@ class _Api:
         return [{"context": ".", "id": registered.schema_id}]
 
     async def check_against_version(self, request: ApiRequest) -> Any:
-        candidate, state, subject = (
-            subject_rules.parse_schema(request.body),
-            await self.store.read(),
-            request.get_path_param("subject"),
-        )
+        candidate = subject_rules.parse_schema(request.body)
+        state = await self.store.read()
+        subject = request.get_path_param("subject")
         against = [subject_rules.get_version(state, subject, request.get_path_param("version"))]
         return check_compatibility(state, subject, candidate, against, verbose=request.get_flag("verbose"))
 
     async def check_against_subject(self, request: ApiRequest) -> Any:
-        candidate, state = subject_rules.parse_schema(request.body), await self.store.read()
+        candidate = subject_rules.parse_schema(request.body)
+        state = await self.store.read()
         return check_compatibility(
             state, request.get_path_param("subject"), candidate, None, verbose=request.get_flag("verbose")
         )
@@ -425,7 +424,8 @@ class _Api:
 
     async def set_level(self, request: ApiRequest) -> Any:
         subject_rules.check_settings(request.body, _NO_OTHER_SETTINGS)
-        subject, level = request.get_path_param("subject") or GLOBAL, request.body.get("compatibility")
+        subject = request.get_path_param("subject") or GLOBAL
+        level = request.body.get("compatibility")
         return await self.store.write(lambda state, now: subject_rules.set_level(state, subject, level, now))
 
     async def unset_level(self, request: ApiRequest) -> Any:
@@ -438,11 +438,9 @@ class _Api:
         )
 
     async def set_mode(self, request: ApiRequest) -> Any:
-        subject, mode, force = (
-            request.get_path_param("subject") or GLOBAL,
-            request.body.get("mode"),
-            request.get_flag("force"),
-        )
+        subject = request.get_path_param("subject") or GLOBAL
+        mode = request.body.get("mode")
+        force = request.get_flag("force")
         return await self.store.write(lambda state, now: subject_rules.set_mode(state, subject, mode, now, force=force))
 
     async def unset_mode(self, request: ApiRequest) -> Any:

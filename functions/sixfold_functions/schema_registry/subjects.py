@@ -243,7 +243,8 @@ def _add(
     versions = sorted(
         [*state.versions(subject, deleted=True), new_version], key=lambda subject_version: subject_version.version
     )
-    change, existing = build_change(state, subject, now_ms, versions=versions), state.find_schema(schema_id)
+    change = build_change(state, subject, now_ms, versions=versions)
+    existing = state.find_schema(schema_id)
     text = existing or SchemaRegistered(
         entry=f"schema/{schema_id}",
         schema_id=schema_id,

@@ -32,7 +32,8 @@ class Catalog(Entries):
 
     def get_version(self, application: str, number: int) -> Version | None:
         """Returns a version of an application, with the current secrets; None if it does not exist."""
-        version, alias = self[VERSIONS].get(format_key(application, number)), self.get_alias(application, LIVE)
+        version = self[VERSIONS].get(format_key(application, number))
+        alias = self.get_alias(application, LIVE)
         return replace(version, secrets=alias.secrets) if version and alias and alias.secrets.names else version
 
     def get_alias(self, application: str, name: str) -> Alias | None:

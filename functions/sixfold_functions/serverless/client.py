@@ -277,7 +277,8 @@ async def redrive_left_letters(call: iam.ApiCall, name: str, release_id: str) ->
     async with _audit_rejection(call, name):
         catalog = await STORE.read(process)
         plans.require_no_open_release(catalog, name)
-        release, alias = _get_release(catalog, release_id), catalog.get_alias(name, LIVE)
+        release = _get_release(catalog, release_id)
+        alias = catalog.get_alias(name, LIVE)
         left = release.left_letters if release.application == name else None
         if left is None or alias is None or alias.number == left.number:
             raise errors.UsageError(f"expected a rollback of {name} that has left dead letters; see `sixfold dlq list`")
@@ -403,7 +404,8 @@ async def _start(call: iam.ApiCall, plan: Plan) -> Release:
     """Starts the workflow. If this process dies between the two writes, the workflow stores the first state."""
     from sixfold_functions.serverless.isolation import permissions  # slow
 
-    process, release = call.process, plan.release
+    process = call.process
+    release = plan.release
     await permissions.authorize(call, plan.candidate, plan.previous)  # a draft gets its ACLs in its checks
     plan = replace(plan, caller=call.caller)
     async with STORE.lock(process) as catalog:

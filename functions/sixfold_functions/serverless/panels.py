@@ -126,10 +126,12 @@ def _describe_problem(function: FunctionStatus, reason: str = "") -> str:
 
 async def _build_rollback_actions(view: View, catalog: Catalog, application: Application) -> list[Action]:
     """Returns a button that aborts the open release, or else returns to the version before."""
-    name, alias = application.name, catalog.get_alias(application.name, LIVE)
+    name = application.name
+    alias = catalog.get_alias(application.name, LIVE)
     if application.kind != "module" or alias is None or not await _is_allowed(view, "lambda:UpdateAlias", application):
         return []
-    release, number = plan.find_open_release(catalog, name), None
+    release = plan.find_open_release(catalog, name)
+    number = None
     if release is not None and (release.is_rollback or release.reason):
         return []
     if release is not None:
@@ -224,7 +226,8 @@ async def _render_application(view: View, catalog: Catalog, application: Applica
 
 async def _build_redrive_actions(view: View, application: Application, release: Release) -> list[Action]:
     """Returns a button that redrives the dead letters which the rollback `release` has left."""
-    name, left = application.name, release.left_letters
+    name = application.name
+    left = release.left_letters
     if left is None or not release.finished_at_ms or not await _is_allowed(view, "lambda:UpdateAlias", application):
         return []
 
@@ -266,7 +269,8 @@ async def _render_canary(view: View, catalog: Catalog, release: Release) -> list
     specs = await view.process.require_bus().topics(topics)
     count = max((spec.partitions for spec in specs.values()), default=0)
     selected = select_partitions(alias.canary, count)
-    stable, canary = _format_version(alias.number), _format_version(alias.canary.number)
+    stable = _format_version(alias.number)
+    canary = _format_version(alias.canary.number)
     tiles = [
         Tile(f"Partition {number}", canary, "busy") if number in selected else Tile(f"Partition {number}", stable)
         for number in view.limit(range(count), PARTITIONS_MAX, f"of {count:,} partitions")
@@ -306,7 +310,8 @@ async def _build_functions_table(view: View, application: str, entries: Mapping[
     pages = (await panels.read_inventory(view))[1].entries if view.is_operator else {}
     rows: list[Sequence[Cell]] = []
     for function in await _list_functions(view, application):
-        name, workers = function.function, function.workers
+        name = function.function
+        workers = function.workers
         numbers = [worker.number for worker in workers]
         counts = [f"{numbers.count(number)} of {_format_version(number)}" for number in sorted(set(numbers))]
         detail: Cell = ", ".join(counts)
@@ -334,7 +339,8 @@ def _list_alias_labels(version: Version, aliases: Sequence[Alias]) -> list[Cell]
 
 
 def _build_versions_table(view: View, catalog: Catalog, application: str) -> Table:
-    aliases, versions = changes.list_aliases(catalog, application), changes.list_versions(catalog, application)
+    aliases = changes.list_aliases(catalog, application)
+    versions = changes.list_versions(catalog, application)
     rows: list[Sequence[Cell]] = [
         (
             [_format_version(version.number), *_list_alias_labels(version, aliases)],

@@ -79,7 +79,8 @@ class Entries:
 
     def apply(self, event: Event) -> None:
         """Adds, replaces or deletes the entry that `event` describes. Raises ValueError if it is invalid."""
-        path, text = getattr(event, "entry", ""), getattr(event, "document", "")
+        path = getattr(event, "entry", "")
+        text = getattr(event, "document", "")
         kind, _, key = path.partition("/")
         if kind not in self._structs:
             return  # another event type, or a kind of a later version

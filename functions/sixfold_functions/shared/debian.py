@@ -247,7 +247,8 @@ def _unpack(home: Path, names: Sequence[str], apt: _Apt, wait: Wait) -> None:
     packages = apt.show(apt.resolve(names, on_empty_system=True))
     sources = {package.source for package in packages if package.name in names}
     usable = _list_installed_packages() - apt.resolve(names, on_empty_system=False)
-    downloads, system_libraries = [], []
+    downloads = []
+    system_libraries = []
     for package in packages:
         if package.source in sources or (package.is_library and package.name not in usable):
             downloads.append(package)

@@ -18,7 +18,9 @@ def measure_size(directory: Path, bytes_max: int, excluded: Collection[str] = ()
 
     Stops counting once the total exceeds `bytes_max`. The content of the directories `excluded` does not count.
     """
-    total, pending, linked_inodes = 0, [str(directory)], set()
+    total = 0
+    pending = [str(directory)]
+    linked_inodes = set()
     while pending and total <= bytes_max:
         with contextlib.suppress(OSError), os.scandir(pending.pop()) as entries:
             for entry in entries:

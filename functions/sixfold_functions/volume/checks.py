@@ -45,7 +45,8 @@ def check_nodes(data_dir: Path) -> Iterator[Problem]:
     directories = sorted((data_dir / "volume").glob("[!_]*/*/"))
     with Wait("reading storage nodes") as wait:
         for count, directory in enumerate(directories):
-            volume, node = directory.parent.name, directory.name
+            volume = directory.parent.name
+            node = directory.name
             wait.count(count, len(directories), f"done, now {node} of volume {volume}")
             fix = (
                 f"run `sixfold volume scrub {node} --volume {volume}`, which repairs it from the other nodes; "
@@ -76,7 +77,8 @@ def _check_segment(path: Path, synced_bytes: int, *, is_newest: bool, is_only: b
     data = path.read_bytes()
     if not data:
         return "it is empty" if is_only or synced_bytes or not is_newest else ""
-    position, last_frame = 0, None
+    position = 0
+    last_frame = None
     while position < len(data):
         last_frame = frames.decode(data, position)
         if last_frame is None:

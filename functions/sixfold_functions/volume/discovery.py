@@ -75,7 +75,8 @@ def get_partition(volume: str) -> TopicPartition:
 
 async def load(bus: Bus, registry: TypeRegistry, volume: str) -> tuple[MembershipView, int]:
     """Reads a volume's membership topic to its end. Returns the membership found there and the next offset."""
-    view, topic_partition = MembershipView(registry, volume), get_partition(volume)
+    view = MembershipView(registry, volume)
+    topic_partition = get_partition(volume)
     start, end = await bus.offsets(topic_partition)
     if start < end:
         async with bus.assign([topic_partition]) as consumer:

@@ -30,7 +30,8 @@ class QuorumLostError(VolumeError):
         joining: Collection[str] = (),
         cause: str = "",
     ) -> None:
-        placements, sets = membership.member_placements, membership.quorum_sets
+        placements = membership.member_placements
+        sets = membership.quorum_sets
         self.responding_nodes = tuple(sorted(responding))
         self.missing = tuple(node for node in membership.members if node not in responding)
         self.joining = tuple(sorted(set(joining) & set(responding)))
@@ -47,7 +48,8 @@ class QuorumLostError(VolumeError):
             description = (
                 f"{len(self.responding_nodes)} nodes respond ({placement.describe(self.responding_nodes, placements)})"
             )
-            availability, need = description, "it took too long"
+            availability = description
+            need = "it took too long"
         names = " ".join(_abbreviate_nodes(self.missing, placements))
         remedy = f" Start the others: {placement.start_command(volume, names)}." if self.missing else ""
         if not quorum.FOUR_OF_SIX.is_read_quorum(set(membership.members) - set(self.joining), sets):

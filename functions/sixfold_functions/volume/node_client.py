@@ -54,7 +54,8 @@ async def poll(request: Callable[..., Awaitable[State]], is_sufficient: Callable
     The first timeout is short, because each request waits that long for a node that is down. It then doubles, until
     the timeouts add up to `COMMAND_TIMEOUT_S`.
     """
-    remaining_s, attempt_s = COMMAND_TIMEOUT_S, _FIRST_TIMEOUT_S
+    remaining_s = COMMAND_TIMEOUT_S
+    attempt_s = _FIRST_TIMEOUT_S
     while True:
         state = await request(timeout_s=min(attempt_s, remaining_s))
         if is_sufficient(state) or remaining_s <= attempt_s:

@@ -29,7 +29,8 @@ def _summarize_health(state: VolumeState) -> tuple[Status, str]:
 
 
 async def _show(view: View) -> Page:
-    process, default = view.process, placement.DEFAULT_VOLUME
+    process = view.process
+    default = placement.DEFAULT_VOLUME
     others = sorted(
         topic.removeprefix(_PREFIX)
         for topic in await process.require_bus().count_partitions()

@@ -180,11 +180,14 @@ class Snapshots:
     async def _read_durable_batch(self, backup: archive.Archive, lsn: int) -> chain.BackupBatch:
         """Reads the batch that contains `lsn`, from a storage node that reports this LSN as durable."""
         process = self._process
-        bus, registry, clock = process.require_bus(), process.registry, process.clock
+        bus = process.require_bus()
+        registry = process.registry
+        clock = process.clock
         await bus.create_topics(topics.build_specs(self.volume))
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
-            source, deadline = node_client.BatchSource(client, registry), clock.monotonic() + DURABLE_WAIT_S
+            source = node_client.BatchSource(client, registry)
+            deadline = clock.monotonic() + DURABLE_WAIT_S
             while True:
                 statuses = await source.fetch_statuses()
                 if 0 < max((status.epoch for status in statuses), default=0) < backup.first_epoch:
@@ -233,14 +236,17 @@ class Snapshots:
                 data = encryptor.encrypt(data)
             await asyncio.to_thread(snapshots.write_part, backup, snapshot, number, data, is_last=is_last)
 
-        buffer, parts, size = bytearray(), 0, 0
+        buffer = bytearray()
+        parts = 0
+        size = 0
         async for chunk in chunks:
             buffer += chunk
             size += len(chunk)
             if size > snapshots.SNAPSHOT_BYTES_MAX:
                 raise self._rejection_error(snapshot.lsn, f"it has more than {snapshots.SNAPSHOT_BYTES_MAX:,} bytes")
             while len(buffer) > snapshots.PART_BYTES:
-                data, parts = bytes(buffer[: snapshots.PART_BYTES]), parts + 1
+                data = bytes(buffer[: snapshots.PART_BYTES])
+                parts = parts + 1
                 del buffer[: snapshots.PART_BYTES]
                 await write_part(parts, data, is_last=False)
         if not size:
@@ -255,7 +261,8 @@ class Snapshots:
         `load` is called with the snapshot's bytes, and then `apply` with the records after the snapshot. Without a
         snapshot, `load` is not called and `apply` gets all records.
         """
-        process, start_lsn = self._process, 0
+        process = self._process
+        start_lsn = 0
         for newest in (await self.all())[-1:]:
             await load(newest, self.read(newest))
             start_lsn = newest.lsn
@@ -310,7 +317,8 @@ class Backup(Snapshots):
         Raises BackupError, ObjectDamagedError, and the errors of `Keyring.decrypt`.
         """
         backup = await self._open_archive(self.volume)
-        batches, keyring = backup.read_batches(first_lsn, last_lsn), self._create_keyring(backup)
+        batches = backup.read_batches(first_lsn, last_lsn)
+        keyring = self._create_keyring(backup)
         while batch := await asyncio.to_thread(next, batches, None):
             records = await keyring.decrypt_records(batch.payloads, batch.first_lsn)
             for lsn, record in enumerate(records, batch.first_lsn):
@@ -319,7 +327,8 @@ class Backup(Snapshots):
 
     async def update(self) -> None:
         """Backs up the records that are known to be durable now. A stopped volume adds none."""
-        process, backup = self._process, await self._open_archive(self.volume)
+        process = self._process
+        backup = await self._open_archive(self.volume)
         await process.require_bus().create_topics(topics.build_specs(self.volume))
         try:
             await create_service(process, backup, settings.BackupSettings()).run_once()
@@ -332,8 +341,11 @@ class Backup(Snapshots):
         Raises RestoreError if that takes longer than `timeout_s`.
         """
         process = self._process
-        bus, registry, clock = process.require_bus(), process.registry, process.clock
-        deadline, needed_lsn = clock.monotonic() + timeout_s, None
+        bus = process.require_bus()
+        registry = process.registry
+        clock = process.clock
+        deadline = clock.monotonic() + timeout_s
+        needed_lsn = None
         async with node_client.NodeClient(bus, registry=registry, clock=clock, volume=self.volume) as client:
             client.set_membership((await discovery.load(bus, registry, self.volume))[0].membership)
             while True:
@@ -368,7 +380,8 @@ class Backup(Snapshots):
         With `shared`, the new volume is a clone: it reads these records from the backup instead of copying them. Raises
         RestoreError, StoreError and ObjectDamagedError.
         """
-        process, backup = self._process, await self._open_archive(self.volume)
+        process = self._process
+        backup = await self._open_archive(self.volume)
         return await create_volume(
             process.require_bus(),
             backup,

@@ -199,10 +199,13 @@ def build_state(
     for node_placement in sorted(
         members.member_placements, key=lambda node_placement: (node_placement.zone, node_placement.partition)
     ):
-        reply, last = replies.get(node_placement.node), tracked_nodes.get(node_placement.node)
+        reply = replies.get(node_placement.node)
+        last = tracked_nodes.get(node_placement.node)
         if reply is not None:
             ack = reply.status
-            complete, node_epoch, incarnation = ack.complete_lsn, ack.epoch, ack.incarnation
+            complete = ack.complete_lsn
+            node_epoch = ack.epoch
+            incarnation = ack.incarnation
             behind = bool(ack.missing_last_lsn) or complete < durable_lsn
             state = "joining" if ack.joining else _describe_progress(classify_node_progress(ack, newest), behind=behind)
             state = "damaged" if state == "up" and reply.damaged else state

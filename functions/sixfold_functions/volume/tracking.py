@@ -40,7 +40,9 @@ def apply(
     stored: VolumeRow, event: VolumeNodeAcknowledged | VolumeMembersAnnounced, now_ms: int
 ) -> tuple[VolumeRow, VolumeStatusChanged | None]:
     """Applies `event` to a volume's stored row. Returns the new row, and the volume's status if one is due."""
-    rows, membership_event, emitted_at_ms = dict(stored.nodes), stored.membership, stored.emitted_at_ms
+    rows = dict(stored.nodes)
+    membership_event = stored.membership
+    emitted_at_ms = stored.emitted_at_ms
     membership = INITIAL if membership_event is None else from_event(membership_event)
     tracker = QuorumTracker(epoch=stored.epoch, membership=membership)
     tracker.restore([row.ack for row in rows.values()], stored.durable_lsn)
@@ -53,7 +55,8 @@ def apply(
     else:
         _apply_ack(event, tracker, rows, now_ms)
         if now_ms - emitted_at_ms >= EMIT_EVERY_MS:
-            status, emitted_at_ms = _build_status(event.volume, tracker, rows), now_ms
+            status = _build_status(event.volume, tracker, rows)
+            emitted_at_ms = now_ms
     new_row = VolumeRow(
         epoch=tracker.epoch,
         durable_lsn=tracker.durable_lsn,

@@ -32,7 +32,8 @@ directory: 32 to 256 random characters. Processes behind one address need the sa
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _KIND = re.compile(r"[a-z]{1,16}")
 _TOKEN_BYTES = 32
-_TOKEN_CHARS_MIN, _TOKEN_CHARS_MAX = 32, 256
+_TOKEN_CHARS_MIN = 32
+_TOKEN_CHARS_MAX = 256
 # A directory's modification time has a low resolution. A read this soon after a change may miss the next change.
 _MTIME_RESOLUTION_S = 1.0
 
@@ -233,7 +234,8 @@ class Verifier:
             changed_ns = self._directory.stat().st_mtime_ns
         except OSError as error:
             errors.raise_if_transient(error)
-            self._records, self._mtime_ns = [], -1
+            self._records = []
+            self._mtime_ns = -1
             return
         if changed_ns == self._mtime_ns and self._is_mtime_stable:
             return
@@ -241,10 +243,8 @@ class Verifier:
         # Not `glob`: newer versions of Python hide its errors.
         records = (_read(path) for path in sorted(self._directory.iterdir()) if path.suffix == ".json")
         self._records = [(record.sha256.encode(), _to_principal(record)) for record in records if record]
-        self._mtime_ns, self._is_mtime_stable = (
-            changed_ns,
-            is_mtime_stable,
-        )  # not after an error, so that the next call reads again
+        self._mtime_ns = changed_ns
+        self._is_mtime_stable = is_mtime_stable  # not after an error, so that the next call reads again
 
 
 class TokenFileVerifier(Verifier):

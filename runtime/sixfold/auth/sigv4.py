@@ -37,7 +37,8 @@ _EMPTY_SHA256 = hashlib.sha256().hexdigest()
 CACHE_ENTRIES_MAX = 1024
 """Maximum number of entries in each cache: scopes, header names, times and signing keys. A client sends the same
 scope in all calls of a day."""
-CACHED_CHARS_MAX, CACHED_NAMES_MAX = 512, 32
+CACHED_CHARS_MAX = 512
+CACHED_NAMES_MAX = 32
 """Longer values are not cached, so that callers without credentials cannot fill the memory."""
 
 

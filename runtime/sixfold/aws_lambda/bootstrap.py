@@ -28,7 +28,8 @@ LENGTH_BYTES = 4
 LOG_FORMAT = "[%(levelname)s]\t%(asctime)s.%(msecs)03dZ\t%(aws_request_id)s\t%(message)s\n"
 W3C_FIELDS = ("traceparent", "tracestate", "baggage")
 CLIENT_FIELDS = ("installation_id", "app_title", "app_version_name", "app_version_code", "app_package_name")
-_PR_SET_PDEATHSIG, _SIGKILL = 1, 9
+_PR_SET_PDEATHSIG = 1
+_SIGKILL = 9
 _PARENT_POLL_S = 0.2
 
 

@@ -272,7 +272,8 @@ class _MappingWorker:
             reported.remove(self._run)
 
     async def _run_with_retries(self) -> None:
-        log, counters = structlog.get_logger().bind(mapping=self.mapping.uuid), self._run.counters
+        log = structlog.get_logger().bind(mapping=self.mapping.uuid)
+        counters = self._run.counters
         backoff = Backoff(2 * RETRY_DELAY_S, runner.RESTART_DELAY_MAX_S)
         while not self._stopping.is_set():
             try:
@@ -318,7 +319,8 @@ FILTERS_MAX = 10
 """Maximum number of filters of a mapping. AWS allows five, and ten on request."""
 AGE_S_MIN = 60
 """Minimum of MaximumRecordAgeInSeconds. It can also be -1, which means no limit."""
-_MSK_CONFIG, _SELF_MANAGED_CONFIG = "AmazonManagedKafkaEventSourceConfig", "SelfManagedKafkaEventSourceConfig"
+_MSK_CONFIG = "AmazonManagedKafkaEventSourceConfig"
+_SELF_MANAGED_CONFIG = "SelfManagedKafkaEventSourceConfig"
 _MSK_ARN = re.compile(r"arn:aws[a-z-]*:kafka:[a-z0-9-]+:\d{12}:cluster/\S{1,200}")
 
 
@@ -529,7 +531,8 @@ def format_mapping_arn(identifier: str, region: str = "") -> str:
 
 async def create_event_source_mapping(request: Request) -> Result:
     """Implements CreateEventSourceMapping."""
-    process, parameters = request.process, request.parameters
+    process = request.process
+    parameters = request.parameters
     reference = get_reference(request)
     await request.authorize("*", context=_build_context(reference))
     function = _get_target(request, reference)

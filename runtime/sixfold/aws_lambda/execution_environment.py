@@ -135,7 +135,8 @@ def find_handler_reference(handler: Callable[[Any, Any], Any], is_wrapper: Calla
         names = (name for name, value in list(namespace.items()) if value is handler or is_wrapper(value))
         attribute = _find_method_name(namespace, handler) or next(names, None)
         if attribute is not None:
-            module, file = namespace["__name__"], namespace.get("__file__")
+            module = namespace["__name__"]
+            file = namespace.get("__file__")
             if module == "__main__" and file is not None:
                 module = Path(file).stem
             return HandlerReference(module, attribute, None if file is None else str(Path(file).absolute()))
@@ -194,7 +195,8 @@ class HandlerLoadError(errors.DeclarationError, HandlerError):
 
 def rebuild_error(failure: Mapping[str, Any]) -> Exception:
     """Recreates the exception that a handler's process reported. A `PermanentError` stays a `PermanentError`."""
-    name, classes = failure["errorType"], failure["classes"]
+    name = failure["errorType"]
+    classes = failure["classes"]
     module = classes[0].rpartition(".")[0] if classes else "lambda"
     base = HandlerLoadError if name in LOAD_ERRORS else HandlerError
     error = _create_error_class(name, module, base, _format_qualified_name(errors.PermanentError) in classes)(
@@ -261,7 +263,8 @@ class ExecutionEnvironment:
 
     def _build_variables(self) -> dict[str, str]:
         """Source: AWS Lambda Developer Guide, "Defined runtime environment variables"."""
-        function, environment = self._function, self._interpreter.environment
+        function = self._function
+        environment = self._interpreter.environment
         region = environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")
         return {
             **_DEFAULT_VARIABLES,

@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 # The event that Lambda passes for records of a Kafka cluster. Free of I/O.
 # Source: AWS Lambda Developer Guide, "Using Lambda with self-managed Apache Kafka" and "… with Amazon MSK".
 
-SOURCE, MSK_SOURCE = "SelfManagedKafka", "aws:kafka"
+SOURCE = "SelfManagedKafka"
+MSK_SOURCE = "aws:kafka"
 
 
 def to_kafka_event(records: Iterable[Record], bootstrap_servers: str, event_source_arn: str = "") -> dict[str, Any]:
@@ -252,9 +253,11 @@ def lambda_function(
     FunctionDefinitionError if the options contradict each other.
     """
     if isinstance(handler, HandlerReference):
-        module_name, handler_name = handler.module, handler.attribute
+        module_name = handler.module
+        handler_name = handler.attribute
     elif callable(handler) and accepts_arguments(handler, 2):
-        module_name, handler_name = handler.__module__, getattr(handler, "__name__", type(handler).__name__)
+        module_name = handler.__module__
+        handler_name = getattr(handler, "__name__", type(handler).__name__)
     else:
         raise FunctionDefinitionError(f"expected a callable handler(event, context), found {handler!r}")
     function_name = name or f"{module_name.rpartition('.')[2]}.{handler_name}".replace("_", "-")

@@ -141,9 +141,12 @@ def _install() -> None:
         _listeners += 1
         if _listeners > 1:
             return
-        out, err, handler = _Tee(sys.stdout), _Tee(sys.stderr), _TailLogHandler()
+        out = _Tee(sys.stdout)
+        err = _Tee(sys.stderr)
+        handler = _TailLogHandler()
         _installed.append((out, err, handler))
-        sys.stdout, sys.stderr = out, err
+        sys.stdout = out
+        sys.stderr = err
         logging.getLogger().addHandler(handler)
 
 

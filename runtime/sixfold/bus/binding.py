@@ -35,8 +35,11 @@ HEADER = "sixfold-binding"
 TYPE_HINT_HEADER = "sixfold-copied-type"
 """Replaces `ce_type` if only the topic or the key has changed. The reader may know the value under another type."""
 
-_pack_two, _pack_three = struct.Struct(">II").pack, struct.Struct(">III").pack
-_VALUE, _PLACE, _ID = slice(0, 8), slice(8, 16), slice(16, 24)
+_pack_two = struct.Struct(">II").pack
+_pack_three = struct.Struct(">III").pack
+_VALUE = slice(0, 8)
+_PLACE = slice(8, 16)
+_ID = slice(16, 24)
 _OWN_HEADERS = frozenset({HEADER, "sixfold-origin", "sixfold-origin-time", "sixfold_replyto"})
 _IDENTITY_HEADERS = frozenset({"ce_id", "ce_source", "ce_time", "ce_causationid"})
 _VALUE_HEADERS = frozenset({"ce_type", "content-type", embedded_schema.HEADER, avro.HEADER})

@@ -66,7 +66,8 @@ def encode_attempts(position: int, attempts: Mapping[int, int]) -> str:
 
     Offsets before `position` are left out. The text is empty if no offset remains.
     """
-    data, last = bytearray(), position
+    data = bytearray()
+    last = position
     offsets = sorted(offset for offset in attempts if offset >= position)
     for (_, count), run in itertools.groupby(enumerate(offsets), lambda pair: (pair[1] - pair[0], attempts[pair[1]])):
         first, *rest = [offset for _, offset in run]
@@ -146,7 +147,8 @@ def decode(position: int, text: str) -> Sequence[Range]:
     Returns no ranges if the text is damaged or has another format. This is safe: the records are handled again.
     """
     numbers = _decode_part(PREFIX, text, group=2)
-    ranges, last = [], position
+    ranges = []
+    last = position
     for skipped, finished_count in zip(numbers[::2], numbers[1::2], strict=True):
         if finished_count == 0:
             return []
@@ -198,7 +200,9 @@ def _encode_leb128(value: int) -> bytes:
 
 
 def _decode_leb128(data: bytes) -> list[int] | None:
-    numbers, value, shift = [], 0, 0
+    numbers = []
+    value = 0
+    shift = 0
     for byte in data:
         value |= (byte & 0x7F) << shift
         shift += 7

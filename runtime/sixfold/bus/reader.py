@@ -73,7 +73,8 @@ async def read_to_end(
         partition: position for partition, end in ends.items() if (position := consumer.position(partition)) < end
     }:
         if remaining != before:
-            before, progressed_s = remaining, loop.time()
+            before = remaining
+            progressed_s = loop.time()
         elif consumer.is_transferring:
             progressed_s = loop.time()
         elif loop.time() - progressed_s >= stalled_s:

@@ -152,7 +152,8 @@ async def _add_reported_topics(process: Process, placeholder: AnyFunction) -> An
     """Returns `placeholder` with the topics in its last metrics report, which determine its retry topic's settings."""
     from sixfold.cli.functions import read_latest_reports
 
-    name, reports = placeholder.name, None
+    name = placeholder.name
+    reports = None
     with contextlib.suppress(bus.BusRejectedError):
         reports = (await read_latest_reports(process, include_ended=True)).get(name)
     if not reports or not reports[-1].topics:

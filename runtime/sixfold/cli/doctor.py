@@ -161,7 +161,8 @@ def _find_nearest_existing(path: Path) -> Path:
 
 def check_data_directory(data_dir: Path) -> Iterator[Problem]:
     """Finds files that this user cannot write, secrets that others can read, and an unfinished restore."""
-    nearest, quoted = _find_nearest_existing(data_dir), shlex.quote(str(data_dir))
+    nearest = _find_nearest_existing(data_dir)
+    quoted = shlex.quote(str(data_dir))
     if not nearest.is_dir():
         yield Problem(f"{nearest} is not a directory", "choose another data directory with --data-dir")
         return
@@ -301,14 +302,16 @@ class _SystemChecks:
 
     async def check_connection(self) -> AsyncIterator[Problem]:
         """Reports a problem if Kafka is unreachable or denies access, or if the embedded log cannot be opened."""
-        url, data_dir = self._settings.bus_url, self._settings.data_dir
+        url = self._settings.bus_url
+        data_dir = self._settings.data_dir
         try:
             if url.startswith("embedded:") and not bus.log_has_owner(data_dir):
                 log = bus.inspect_log(data_dir)
                 self._topics = log.topics if log else {}
             else:
                 event_bus = await self._stack.enter_async_context(bus.open_bus(url, data_dir=data_dir))
-                self._topics, self._bus = await event_bus.topics(), event_bus
+                self._topics = await event_bus.topics()
+                self._bus = event_bus
         except errors.SixfoldError as error:
             yield Problem.from_error(error)
 
@@ -441,7 +444,8 @@ async def _read_halted(event_bus: bus.Bus) -> dict[str, str]:
 
     A function halts when it cannot run until a person acts. Usually its process has ended too.
     """
-    clock, reports = clocks.SystemClock(), dict[str, ProcessMetricsReported]()
+    clock = clocks.SystemClock()
+    reports = dict[str, ProcessMetricsReported]()
 
     def add(event: Event) -> None:
         assert isinstance(event, ProcessMetricsReported)

@@ -188,7 +188,8 @@ async def read_latest_reports(process: Process, *, include_ended: bool = False) 
 
     With `include_ended`, also returns the last reports of processes that have ended.
     """
-    bus, topic = process.require_bus(), ProcessMetricsReported.__event__.topic
+    bus = process.require_bus()
+    topic = ProcessMetricsReported.__event__.topic
     if topic not in await bus.topics([topic]) or not (await bus.offsets(TopicPartition(topic, 0))).end:
         return {}
     from sixfold.gateway.function_status import LOST_AFTER_S
@@ -252,7 +253,8 @@ async def _summarize_pause(process: Process, name: str, running: RunningFunction
 
     if running is not None and running.status == "halted":
         return running
-    bus, lag = process.require_bus(), None if running is None else running.lag
+    bus = process.require_bus()
+    lag = None if running is None else running.lag
     if running is None:
         with contextlib.suppress(errors.SixfoldError):
             topics = sorted({partition.topic for partition in await bus.committed(name)})
@@ -447,7 +449,8 @@ async def _show_live(
             if stop_event.is_set():
                 return
             try:
-                snapshot, note = await fetch(), ""
+                snapshot = await fetch()
+                note = ""
             except (httpx.TransportError, errors.SixfoldError) as error:
                 note = f"no response: {str(error) or type(error).__name__}"  # the last status stays
 
@@ -464,7 +467,8 @@ def _render_screen(functions: list[FunctionStatus], note: str) -> Group:
 @contextlib.contextmanager
 def _watch_keys(stop_event: asyncio.Event) -> Iterator[None]:
     """Watches the keyboard, and sets `stop_event` at `q`, Ctrl-C or the end of the input. Restores the terminal on exit."""
-    loop, descriptor = asyncio.get_running_loop(), sys.stdin.fileno()
+    loop = asyncio.get_running_loop()
+    descriptor = sys.stdin.fileno()
     saved_attributes = termios.tcgetattr(descriptor)
 
     def on_key_press() -> None:

@@ -112,7 +112,8 @@ def scaled_object(
 
     Example:  sixfold --app app.py --bus kafka://kafka.kafka.svc:9092 keda shop --max-replicas 12
     """
-    functions, bus_url = base.get_catalog(ctx).user_functions, base.get_settings(ctx).bus_url
+    functions = base.get_catalog(ctx).user_functions
+    bus_url = base.get_settings(ctx).bus_url
     if not functions:
         raise UsageError("expected functions, found none; name your code with --app FILE, or set SIXFOLD_APP")
     if not bus_url.startswith("kafka://") or "@" in bus_url:

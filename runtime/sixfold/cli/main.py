@@ -174,7 +174,8 @@ def _narrow_group(group: typer.Typer, name: str) -> typer.Typer:
     for command in group.registered_commands:
         if command.callback and name == (command.name or typer.main.get_command_name(command.callback.__name__)):
             narrowed = copy.copy(group)
-            narrowed.registered_commands, narrowed.registered_groups = [command], []
+            narrowed.registered_commands = [command]
+            narrowed.registered_groups = []
             return narrowed
     return group
 

@@ -338,4 +338,5 @@ class TablePrinter:
 
     def _print(self) -> None:
         print_view(self._render(self._pending_rows))
-        self._pending_rows, self._has_printed = [], True
+        self._pending_rows = []
+        self._has_printed = True

@@ -66,7 +66,8 @@ async def _check_name(ctx: typer.Context, process: Process, name: str, *, mappin
     """Raises UsageError unless `name` is a function that is declared, has run on this bus, or is paused."""
     if mapping := await _find_mapping(process, name):
         raise errors.UsageError(f"{name} is an event source mapping; use {_format_update(mapping, mapping_option)}")
-    bus, names = process.require_bus(), {function.name for function in base.functions(ctx)}
+    bus = process.require_bus()
+    names = {function.name for function in base.functions(ctx)}
     if name in names or await pause.read(bus, name) or await bus.committed(name) or await bus.list_members(name):
         return
     names.update(await functions.read_latest_reports(process, include_ended=True))
@@ -77,7 +78,8 @@ async def _check_name(ctx: typer.Context, process: Process, name: str, *, mappin
 
 async def _find_mapping(process: Process, group: str) -> EventSourceMappingChanged | None:
     """Returns the event source mapping whose consumer group is `group`."""
-    bus, topic = process.require_bus(), EventSourceMappingChanged.__event__.topic
+    bus = process.require_bus()
+    topic = EventSourceMappingChanged.__event__.topic
     mappings: dict[str, EventSourceMappingChanged] = {}
 
     def add(event: Event) -> None:
@@ -130,7 +132,8 @@ async def rewind_function(
     Example:  sixfold rewind accept --to 2026-03-01T12:00Z --dry-run
     """
     request = rewind.Request(_parse_target(to), topic, partition, None if tables is None else tables.value)
-    bus, catalog = process.require_bus(), base.get_catalog(ctx)
+    bus = process.require_bus()
+    catalog = base.get_catalog(ctx)
     application = {} if function in catalog.functions else await released.load_functions(process, catalog, function)
     declared = application.get(function) or await _find_function(process, catalog, function, dry_run=dry_run)
     if request.tables == "empty" and request.target != "latest":

@@ -279,7 +279,8 @@ class _Encoder:
             size += len(line)
             if size >= CHECKED_BYTES_MAX or len(chunk) >= CHECKED_EVENTS_MAX:
                 yield chunk
-                chunk, size = [], 0
+                chunk = []
+                size = 0
         if chunk:
             yield chunk
 

@@ -449,7 +449,8 @@ def _run_child_processes(
     run_all: bool,
 ) -> int:
     """Runs each function in its own process; with `run_all`, the installed ones share one. Returns the exit code."""
-    data_dir, bus_url = cli_settings.data_dir, cli_settings.bus_url
+    data_dir = cli_settings.data_dir
+    bus_url = cli_settings.bus_url
     apps = tuple(dict.fromkeys([*cli_settings.apps, *references]))
     settings = plan.Settings(data_dir=data_dir, bus_url=bus_url, apps=apps, only=cli_settings.only)
     commands = {plan.FUNCTIONS: plan.run_command(settings, "--all")} if run_all else {}
@@ -499,7 +500,8 @@ def run_planned(args: Sequence[str]) -> None:
     command = plan.parse_command(args)
     bus_url = command.bus_url or base.BUS_URL
     cli_settings = base.Settings(command.data_dir, bus_url, command.apps, command.only)
-    catalog, run_all = base.load_catalog(cli_settings), command.name == plan.ALL
+    catalog = base.load_catalog(cli_settings)
+    run_all = command.name == plan.ALL
     if _find_service(command.name, catalog):
         entry_point = _build_service_entrypoint(command.name, command.options, catalog, cli_settings)
     else:

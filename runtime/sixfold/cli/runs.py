@@ -69,7 +69,8 @@ async def list_runs(
     runs: list[tuple[str, RunInfo]] = []
     for name in names:
         if name >= after_workflow and len(runs) <= limit:
-            reader, start = store.RunReader(bus, process.clock, name), after_id if name == after_workflow else None
+            reader = store.RunReader(bus, process.clock, name)
+            start = after_id if name == after_workflow else None
             with Wait(f"reading the runs of {name}"):
                 page = await client.list_runs(
                     reader, status=status, prefix=prefix, after=start, limit=limit + 1 - len(runs)
@@ -184,7 +185,8 @@ async def resume(
 
 
 async def _resume_failed(workflow: client.WorkflowClient, since_ms: int, until_ms: int | None) -> Result:
-    runs, rejections = [], []
+    runs = []
+    rejections = []
     with Wait("resuming") as wait:
         async for run, problem in client.resume_failed_runs(workflow, since_ms, until_ms):
             if problem:
@@ -239,7 +241,8 @@ async def check(
 
 
 def _format_check(result: WorkflowCheck) -> list[str]:
-    name, total = result.workflow, f"{result.open_runs:,} open run{'s' * (result.open_runs != 1)}"
+    name = result.workflow
+    total = f"{result.open_runs:,} open run{'s' * (result.open_runs != 1)}"
     if result.is_missing:
         advice = f'If you renamed it, set name="{name}". If it belongs to another application, add --ignore {name}'
         return [f"{name}: the code lacks this workflow, which has {total}. {advice}"] if result.open_runs else []

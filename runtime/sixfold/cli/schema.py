@@ -119,7 +119,8 @@ async def resolve_schema_prefix(ctx: typer.Context, cls: type[Event]) -> avro.Sc
 async def load_record_schema(process: Process, record: bus.Record) -> None:
     """Loads the schema that is needed to show `record`. If this fails, the record is shown raw."""
     if record.value is not None:
-        value, headers = record.value, binding.verify(record).headers
+        value = record.value
+        headers = binding.verify(record).headers
         with contextlib.suppress(DecodeError, errors.TemporaryError):
             await resolver.decode_with_lookup(
                 process, lambda: process.registry.decode_any(value, headers, record.topic)
@@ -285,7 +286,8 @@ def _read_schema_file(path: Path) -> Any:
 async def _fetch_registered(ctx: typer.Context, reference: str, registry: str | None) -> _NamedSchema:
     subject, _, version = reference.removeprefix(_REGISTRY).rpartition("@")
     if not subject or not version.isdecimal():
-        subject, version = reference.removeprefix(_REGISTRY), ""
+        subject = reference.removeprefix(_REGISTRY)
+        version = ""
     settings = resolve_registry_settings(os.environ, registry)
     async with opened(ctx, settings) as client:
         registered = await client.version(subject, int(version) if version else None)

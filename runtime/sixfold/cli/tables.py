@@ -118,14 +118,13 @@ async def scan(
             open_windows = await reader.list_windows(prefix, limit=limit + 1)
             entries = [{**_describe_window(entry.window), "partition": entry.partition} for entry in open_windows]
             is_complete, entries = len(entries) <= limit, entries[:limit]
-            view, advice = (
-                _render_windows(entries),
-                f"there are more than {limit}; raise --limit, or give a longer prefix",
-            )
+            view = _render_windows(entries)
+            advice = f"there are more than {limit}; raise --limit, or give a longer prefix"
         else:
             rows = ReadOnlyTable[Any](process.require_bus(), process.clock, info, partition)
             page = await search_rows(rows, budget, prefix=prefix, text=text, after=after, limit=limit)
-            entries, is_complete = [row._asdict() for row in page.rows], page.next_after is None
+            entries = [row._asdict() for row in page.rows]
+            is_complete = page.next_after is None
             view = table(entries, {"Key": "key", "Value": _format_entry_value, "Partition": "partition"})
             advice = f"there are more than {limit} rows; continue with --after {shlex.quote(page.next_after or '')}"
     views: list[View] = [view if entries else "nothing found"]

@@ -153,7 +153,8 @@ async def _describe_topics(ctx: typer.Context) -> list[dict[str, Any]]:
         waiting = collections.Counter[str]()
         for partition, records in (await event_bus.in_transaction(list(topics))).items():
             waiting[partition.topic] += records
-        names, rows = sorted(topics), []
+        names = sorted(topics)
+        rows = []
         for batch_start in range(0, len(names), _CONCURRENT_TOPICS_MAX):
             batch = names[batch_start : batch_start + _CONCURRENT_TOPICS_MAX]
             rows += await asyncio.gather(
@@ -267,9 +268,11 @@ async def _plan_and_apply(
     catalog = base.get_catalog(ctx)
     existing = await bus.topics()
     declared = {spec.name: spec for spec in catalog.resolve_topics(existing)}
-    functions, required_specs = tuple(catalog.functions.values()), declared
+    functions = tuple(catalog.functions.values())
+    required_specs = declared
     if not include_all and (catalog.user_functions or catalog.client_events):
-        functions, events = catalog.user_functions, catalog.client_events
+        functions = catalog.user_functions
+        events = catalog.client_events
         required_specs = required.collect_required_topics(functions, catalog.topic_settings, existing, events)
     required_specs, existing = await topic_checks.add_changelogs(
         bus,
@@ -466,7 +469,8 @@ async def _follow(
     """Yields the matches of `query` as they arrive. Reports the first value of each kind that it cannot test."""
     from sixfold.search.topic import Matcher
 
-    event_bus, matcher = process.require_bus(), Matcher(process, query)
+    event_bus = process.require_bus()
+    matcher = Matcher(process, query)
     yielded_count = reported_count = 0
     async with (
         event_bus.assign(await list_partitions(event_bus, topic), start=start) as consumer,

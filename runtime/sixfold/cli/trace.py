@@ -64,7 +64,8 @@ async def trace(
 
 async def _list_functions(ctx: typer.Context, process: Process) -> tuple[list[FunctionInfo], list[Gap]]:
     """Returns the functions of `--app` and those that have run on this bus, and a gap if the latter are unknown."""
-    infos, gaps = {}, []
+    infos = {}
+    gaps = []
     try:
         for name, (*_, report) in (await functions.read_latest_reports(process, include_ended=True)).items():
             emits = (*report.emits, report.dead_letter_topic or f"{name}.dlq")
@@ -93,9 +94,12 @@ async def _describe(process: Process, node: Node) -> dict[str, Any]:
 
 
 def _render(entry: dict[str, Any]) -> Markup:
-    depth, kind, event = entry["depth"], entry["kind"], entry.get("event")
+    depth = entry["depth"]
+    kind = entry["kind"]
+    event = entry.get("event")
     indent = "  " * min(depth, _DEPTH_MAX) + (f"({depth}) " if depth > _DEPTH_MAX else "")
-    title, parts = kind, [entry["function"], entry.get("run_id", ""), entry["detail"]]
+    title = kind
+    parts = [entry["function"], entry.get("run_id", ""), entry["detail"]]
     if event is not None:
         position = (
             f"{event['topic']}:{event['partition']}:{event['offset']}" if event["offset"] >= 0 else event["topic"]

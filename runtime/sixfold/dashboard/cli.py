@@ -51,14 +51,18 @@ def dashboard(
         raise UsageError(f"--url: expected a URL like http://HOST:6480, found {url!r}")
     access_key = "" if as_operator else os.environ.get("AWS_ACCESS_KEY_ID", "")
     if access_key:
-        secret, session_token = os.environ.get("AWS_SECRET_ACCESS_KEY", ""), os.environ.get("AWS_SESSION_TOKEN", "")
+        secret = os.environ.get("AWS_SECRET_ACCESS_KEY", "")
+        session_token = os.environ.get("AWS_SESSION_TOKEN", "")
         if not secret:
             raise UsageError("found AWS_ACCESS_KEY_ID without AWS_SECRET_ACCESS_KEY; set both, or use --operator")
         identity = f"the owner of the access key {access_key}"
     else:
-        secret, session_token = _read_operator_token(data_dir), ""
-        access_key, identity = credentials.BOOTSTRAP.removesuffix(".token"), "the operator"
-    now_s, lifetime_s = int(clocks.SystemClock().now()), tokens.LIFETIME_S["ticket"]
+        secret = _read_operator_token(data_dir)
+        session_token = ""
+        access_key = credentials.BOOTSTRAP.removesuffix(".token")
+        identity = "the operator"
+    now_s = int(clocks.SystemClock().now())
+    lifetime_s = tokens.LIFETIME_S["ticket"]
     claims = tokens.Claims(
         purpose="ticket", id=secrets.token_hex(16), signed_s=now_s, access_key=access_key, session_token=session_token
     )

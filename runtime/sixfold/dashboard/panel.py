@@ -194,7 +194,8 @@ class View:
 
     def build_call(self, name: str, operation: str, region: str = account.REGION, /, **parameters: Any) -> Call:
         """Builds an AWS API call for the signed-in user, but does not execute it. `name` is the AWS service."""
-        client, is_tls = self._request.client, endpoint.is_tls(self._request.scope)
+        client = self._request.client
+        is_tls = endpoint.is_tls(self._request.scope)
         address = client.host if client else ""
         return Call(
             str(uuid.uuid4()), name, operation, parameters, self.principal, address, "dashboard", region, is_tls

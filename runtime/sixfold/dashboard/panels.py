@@ -131,11 +131,13 @@ class Inventory:
                 self._snapshot = await self._read(context, (await context.monitor.get_statuses())[0])
                 self._succeeded_s = self._process.clock.monotonic()
         finally:
-            self._task, self._read_s = None, self._process.clock.monotonic()
+            self._task = None
+            self._read_s = self._process.clock.monotonic()
 
     async def _read(self, context: DashboardContext, statuses: list[FunctionStatus]) -> SystemSnapshot:
         topics = await self._process.require_bus().topics()
-        catalog, processes = context.catalog, context.monitor.reports.newest.values()
+        catalog = context.catalog
+        processes = context.monitor.reports.newest.values()
         if context.monitor.is_scoped:
             own_names = {
                 name
@@ -284,14 +286,10 @@ async def _show_overview(others: Sequence[Panel], view: View) -> Page:
 
 async def _render_system(view: View) -> list[Block]:
     inventory, snapshot = await read_inventory(view)
-    statuses, letter_counts = (
-        [entry.status for entry in snapshot.entries.values()],
-        await inventory.count_dead_letters(snapshot),
-    )
-    running, unhealthy_count = (
-        sum(bool(status.processes) for status in statuses),
-        sum(not status.is_healthy for status in statuses),
-    )
+    statuses = [entry.status for entry in snapshot.entries.values()]
+    letter_counts = await inventory.count_dead_letters(snapshot)
+    running = sum(bool(status.processes) for status in statuses)
+    unhealthy_count = sum(not status.is_healthy for status in statuses)
     tiles = [
         Tile("Functions running", link(f"{running} of {len(statuses)}", "functions"), "bad" if unhealthy_count else ""),
         Tile("Events per second", round(sum(status.records_per_s for status in statuses), 1)),
@@ -343,7 +341,8 @@ def _build_graph(
     ]
     edges: list[tuple[int, int, bool]] = []
     for entry in entries:
-        status, letters = entry.status, letter_counts.get(entry.status.name, 0)
+        status = entry.status
+        letters = letter_counts.get(entry.status.name, 0)
         parts = [
             f"{status.records_per_s:,.1f}/s" if status.status == "ok" else status.status,
             f"lag {status.lag or 0:,}",
@@ -404,7 +403,9 @@ async def _show_functions(view: View) -> Page:
 async def _show_function(
     view: View, entry: FunctionEntry, snapshot: SystemSnapshot, letter_counts: dict[str, int]
 ) -> Page:
-    status, tab, process = entry.status, view.query.get("tab", ""), view.process
+    status = entry.status
+    tab = view.query.get("tab", "")
+    process = view.process
     letters = letter_counts.get(status.name, 0)
     tiles = [
         Tile("Events per second", round(status.records_per_s, 1)),
@@ -499,10 +500,8 @@ def _log_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
     for line in view.limit(lines, ROWS_MAX, "lines of the log, the newest,"):
         fields = line.fields or {"event": line.text}
         rest = {name: value for name, value in fields.items() if name not in _LOG_COLUMNS}
-        message, level = (
-            blocks.shorten(str(fields["event"]), records.VALUE_CHARS_MAX),
-            blocks.status(str(fields.get("level", "output"))),
-        )
+        message = blocks.shorten(str(fields["event"]), records.VALUE_CHARS_MAX)
+        level = blocks.status(str(fields.get("level", "output")))
         rows.append((_parse_log_time(line), level, message, records.format_code(rest) if rest else ""))
     empty = "No recent lines on this machine. A process in the foreground logs to its terminal."
     return Table("Log", ("Time", "Level", "Message", "Fields"), rows, empty)
@@ -531,7 +530,8 @@ def _build_attempts_table(view: View, lines: Sequence[logs.LogLine]) -> Table:
 
 async def _show_dead_letters(view: View) -> Page:
     inventory, snapshot = await read_inventory(view)
-    name, number = view.query.get("function", ""), view.query.get("number")
+    name = view.query.get("function", "")
+    number = view.query.get("number")
     if name in snapshot.entries and number:
         return await _show_dead_letter(view, snapshot.entries[name].function, number)
     names = list(await inventory.count_dead_letters(snapshot))
@@ -605,14 +605,13 @@ async def _build_letters_table(view: View, function: AnyFunction) -> Table:
 async def _show_dead_letter(view: View, function: AnyFunction, number: str) -> Page:
     pending = await (await view.process.resources.get(Inventory)).dead_letters.list_pending(function)
     listed = next((listed for listed in pending if str(listed.number) == number), None)
-    title, trail = (
-        f"Dead letter {number[:20]}",
-        [link("Dead letters", "dead-letters"), _link_to_function(function.name)],
-    )
+    title = f"Dead letter {number[:20]}"
+    trail = [link("Dead letters", "dead-letters"), _link_to_function(function.name)]
     if listed is None:
         trace = link("Trace", "trace", subject=f"{function.dead_letter_topic}:0:{number}")
         return Page(title, [Note(["This dead letter was redriven or discarded.", trace], "good")], trail=trail)
-    letter, event = listed.letter, await records.record_to_json(view.process, _to_original_record(listed))
+    letter = listed.letter
+    event = await records.record_to_json(view.process, _to_original_record(listed))
     facts: dict[str, Cell] = {
         "Source": [_link_to_topic(letter.topic), f"partition {letter.partition}, offset {letter.offset}"],
         "Published": None if letter.timestamp_ms < 0 else Time(letter.timestamp_ms),
@@ -664,7 +663,8 @@ async def _show_topics(view: View) -> Page:
         return Page("Topics", [Table("", ("Topic", "Records", "Partitions", "Cleanup", "Functions"), rows)])
     if name not in snapshot.topics:
         raise errors.unknown_name_error("topic", name[:200], snapshot.topics, "the panel Topics lists all")
-    spec, partitions = snapshot.topics[name], records.list_partitions(view, snapshot.topics, [name])
+    spec = snapshot.topics[name]
+    partitions = records.list_partitions(view, snapshot.topics, [name])
     if search.is_topic_search(view):
         return await search.show_topic_search(view, spec)
     retention = blocks.duration(spec.retention_ms / 1000) if spec.retention_ms else "forever"

@@ -30,7 +30,8 @@ PARTITIONS_MAX = 64
 VALUE_CHARS_MAX = 4_000
 LETTERS_MAX = 200
 """Maximum number of one function's dead letters that are listed and handled at once."""
-CHART_POINTS, CHART_STEP_S = 30, 30
+CHART_POINTS = 30
+CHART_STEP_S = 30
 _COUNT_AGE_S = 30.0
 _OFFSETS_MAX = 20_000
 _PROBE_GROUP = "sixfold-dashboard"
@@ -47,7 +48,8 @@ def list_partitions(view: View, specs: Mapping[str, TopicSpec], names: Sequence[
 
 async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[str, int]:
     """Returns the number of records in each topic."""
-    bus, topic_sizes = process.require_bus(), dict.fromkeys(topics, 0)
+    bus = process.require_bus()
+    topic_sizes = dict.fromkeys(topics, 0)
     try:
         partition_sizes = await bus.lag(_PROBE_GROUP, list(topics))
     except (BusRejectedError, UnknownTopicError):  # Kafka's ACLs do not know this group, or a topic was just deleted
@@ -65,7 +67,8 @@ async def read_sizes(process: Process, topics: Mapping[str, TopicSpec]) -> dict[
 
 async def read_newest(process: Process, partitions: Sequence[TopicPartition], count: int = RECORDS_MAX) -> list[Record]:
     """Returns about the last `count` records, newest first. With many partitions, it reads a few of each."""
-    bus, records = process.require_bus(), list[Record]()
+    bus = process.require_bus()
+    records = list[Record]()
     offsets = dict(zip(partitions, await asyncio.gather(*map(bus.offsets, partitions)), strict=True))
     ends = {
         partition: offset_range.end
@@ -165,11 +168,13 @@ class RateHistory:
 
         Each value covers `CHART_STEP_S` seconds. The last one covers the current interval, which is not complete.
         """
-        bus, now_s = self._process.require_bus(), self._process.clock.now()
+        bus = self._process.require_bus()
+        now_s = self._process.clock.now()
         last_s = int(now_s - 1) // CHART_STEP_S * CHART_STEP_S  # records of the last second may be on their way
         times_s = range(last_s - CHART_POINTS * CHART_STEP_S, last_s + 1, CHART_STEP_S)
         offsets = {} if len(self._offsets) > _OFFSETS_MAX else self._offsets
-        self._offsets, totals = offsets, []
+        self._offsets = offsets
+        totals = []
         for at_s in times_s:
             missing = [partition for partition in partitions if (partition, at_s) not in offsets]
             fetched_offsets = await asyncio.gather(*(bus.offset_at(partition, at_s * 1000) for partition in missing))
@@ -195,7 +200,8 @@ class DeadLetterStore:
     @contextlib.asynccontextmanager
     async def open(self, function: AnyFunction) -> AsyncIterator[dead_letters.DeadLetters]:
         """Opens the dead letters of `function` under a lock, so that two clicks cannot redrive a dead letter twice."""
-        bus, clock = self._process.require_bus(), self._process.clock
+        bus = self._process.require_bus()
+        clock = self._process.clock
         self._counts.pop(function.name, None)
         async with self._lock.hold(clock), dead_letters.DeadLetters(bus, function, clock=clock) as letters:
             yield letters
@@ -219,7 +225,8 @@ class DeadLetterStore:
 
         `size` is the number of records in the function's dead-letter topic.
         """
-        name, now_s = function.name, self._process.clock.monotonic()
+        name = function.name
+        now_s = self._process.clock.monotonic()
         cached = self._counts.get(name)
         if size and (cached is None or cached[0] != size or now_s - cached[1] > _COUNT_AGE_S):
             cached = self._counts[name] = (size, now_s, len(await self.list_pending(function)))

@@ -36,7 +36,8 @@ from sixfold.gateway.dashboard_routes import DashboardContext
 from sixfold.gateway.problems import Problem
 from sixfold.supervisor import control
 
-STREAMS_MAX, STREAMS_OF_CALLER_MAX = 64, 8
+STREAMS_MAX = 64
+STREAMS_OF_CALLER_MAX = 8
 """Maximum number of live pages in one gateway process: in total, and for one caller. Only visible tabs count."""
 BUILDS_OF_CALLER_MAX = 4
 """Maximum number of pages that are built for one caller at a time. Further pages wait. The operator has no limit."""
@@ -139,7 +140,8 @@ class Dashboard:
         Returns the token's claims, and the secret with which the token was signed.
         """
         token = auth.parse_basic_auth(request.headers.get("authorization", ""))[1]
-        claims, credential = tokens.parse(token), None
+        claims = tokens.parse(token)
+        credential = None
         if claims is not None and claims.purpose == purpose and claims.is_current(self._process.clock.now()):
             try:
                 credential = await self._context.signer(claims.access_key, claims.session_token or None)
@@ -172,7 +174,8 @@ class Dashboard:
     def _revoke(self, request: Request, claims: tokens.Claims) -> bool:
         """Revokes a token. Returns False if it was already revoked."""
         private_files.make_directory(self._revoked_dir)
-        prefix, count = _format_revocation_prefix(request.scope["principal"], claims.purpose), 0
+        prefix = _format_revocation_prefix(request.scope["principal"], claims.purpose)
+        count = 0
         expired_s = self._process.clock.now() - tokens.LIFETIME_S[claims.purpose] - tokens.AHEAD_S
         for path in self._revoked_dir.glob(f"{prefix}*"):
             with contextlib.suppress(FileNotFoundError):
@@ -196,7 +199,8 @@ class Dashboard:
         Each update of a live page authenticates again. So the updates end when the session is no longer valid.
         """
         await self._authenticate(request, "session")
-        view, panel = View(self._context, request, request.query_params), self._panels.get(name)
+        view = View(self._context, request, request.query_params)
+        panel = self._panels.get(name)
         if panel is None:
             raise Problem(404, f"there is no panel {name[:64]!r}; choose one from the menu")
         if panel.permission is None and name != panels.OVERVIEW and not view.is_operator:
@@ -248,7 +252,8 @@ class Dashboard:
                     b"null" if sent[index : index + 1] == [block] else block for index, block in enumerate(blocks)
                 )
                 yield b'data: {"page":%b,"blocks":[%b]}\n\n' % (head, b",".join(changed))
-                sent_head, sent = head, blocks
+                sent_head = head
+                sent = blocks
             if page.refresh_s is None:
                 return
             with contextlib.suppress(TimeoutError):

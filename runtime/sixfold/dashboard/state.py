@@ -26,7 +26,8 @@ LOAD_TIMEOUT_S = 10.0
 async def render(view: View, function: str, tables: Mapping[str, TableInfo], *, is_searchable: bool) -> list[Block]:
     """Returns the blocks of the tab. Unless `is_searchable`, it shows only the first rows, whatever the query says."""
     query = view.query if is_searchable else {}
-    prefix, text = query.get("prefix", ""), query.get("text", "")
+    prefix = query.get("prefix", "")
+    text = query.get("text", "")
     page_link = link("Find", "functions", name=function, tab="state")
     page_blocks: list[Block] = []
     if is_searchable and tables:
@@ -47,7 +48,8 @@ async def render(view: View, function: str, tables: Mapping[str, TableInfo], *, 
 async def _render_table(
     process: Process, info: TableInfo, query: Mapping[str, str], budget: Budget, *, is_searchable: bool
 ) -> list[Block]:
-    prefix, text = query.get("prefix", ""), query.get("text", "")
+    prefix = query.get("prefix", "")
+    text = query.get("text", "")
     try:
         if info.kind == "windows":
             notes = [Note(f"Not searched for the text: the windows of {info.name}.", "warning")] if text else []

@@ -12,7 +12,8 @@ from sixfold.workflows.timeline import format_duration
 BREAK_MS_MIN = 2_000
 BREAK_FACTOR = 10
 """A gap is shortened if it is this many times as long as all shorter gaps together. So are all longer gaps."""
-BREAK_PERCENT, BREAKS_PERCENT_MAX = 8.0, 40.0
+BREAK_PERCENT = 8.0
+BREAKS_PERCENT_MAX = 40.0
 """The width of one break, and of all breaks together."""
 _TICKS_MAX = 8
 _TICK_INTERVALS_MS = (

@@ -87,7 +87,9 @@ async def _show_workflows(view: View) -> Page:
 
 
 async def _show_runs(view: View, workflow: client.WorkflowClient) -> Page:
-    name, prefix, chosen = workflow.name, view.query.get("prefix", ""), view.query.get("status", "")
+    name = workflow.name
+    prefix = view.query.get("prefix", "")
+    chosen = view.query.get("status", "")
     status = next((status for status in _STATUSES if status == chosen), None)
     if chosen and status is None:
         raise errors.unknown_name_error("status", chosen[:200], _STATUSES, "choose one of the tabs")
@@ -200,7 +202,8 @@ def _build_actions(view: View, control: client.RunControl, info: RunInfo, about:
 
 def _build_timeline(view: View, workflow: str, info: RunInfo, spans: Sequence[Span]) -> blocks.Timeline:
     """Shows one page of `spans`, by default the last. The page "problems" has those that had an error or are open."""
-    page, pages = view.query.get("page", ""), (len(spans) - 1) // TRACKS_MAX + 1
+    page = view.query.get("page", "")
+    pages = (len(spans) - 1) // TRACKS_MAX + 1
     numbered = list(enumerate(spans))
     problems = [(index, span) for index, span in numbered if span.end_ms is None or _has_error(span)]
     number = min(max(int(page), 1), pages) if page.isdecimal() and len(page) < 9 else pages

@@ -183,7 +183,8 @@ def _compile_nested(fields: Fields) -> Matcher:
 
     In an array of objects, one object must match. If `fields` only has `{"exists": false}`, all objects must match.
     """
-    test, quantifier = _compile_object(fields), all if _is_absence(fields) else any
+    test = _compile_object(fields)
+    quantifier = all if _is_absence(fields) else any
 
     def matches(value: Any) -> bool:
         if isinstance(value, (list, tuple)):
@@ -304,7 +305,8 @@ def _compile_ignore_case(operand: Any, path: str) -> Matcher:
 
 def _compile_wildcard(operand: Any, path: str) -> Matcher:
     parts: list[str] = [""]
-    text, index = _require_text_operand(operand, path), 0
+    text = _require_text_operand(operand, path)
+    index = 0
     while index < len(text):
         if text[index] == "\\":
             if text[index + 1 : index + 2] not in ("*", "\\"):
@@ -335,7 +337,8 @@ def _compile_glob(parts: Sequence[str]) -> Callable[[str], bool]:
     def matches(value: str) -> bool:
         if len(value) < len(first) + len(last) or not value.startswith(first) or not value.endswith(last):
             return False
-        position, end = len(first), len(value) - len(last)
+        position = len(first)
+        end = len(value) - len(last)
         for part in middle:
             position = value.find(part, position, end)
             if position < 0:

@@ -88,7 +88,8 @@ def copy_record(
     cls = event.type if isinstance(event, Tombstone) else type(event)
     field = target.key_by[cls]
     if field is ALL:
-        key, numbers = record.key, list(range(partitions))
+        key = record.key
+        numbers = list(range(partitions))
     else:
         if isinstance(event, Tombstone) and field != cls.__event__.key:
             raise errors.PermanentError(

@@ -27,7 +27,8 @@ def parse(text: object) -> Rate:
     match = _FORMAT.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         raise ValueError(f'rate={text!r}, expected calls per s, m, h or d, as in "50/s", "1000/h" or "100/10s"')
-    calls, period_s = float(match[1]), int(match[2] or 1) * _UNITS_S[match[3]]
+    calls = float(match[1])
+    period_s = int(match[2] or 1) * _UNITS_S[match[3]]
     if not calls or not INTERVAL_MIN_S <= period_s / calls <= INTERVAL_MAX_S:
         raise ValueError(f'rate={text!r}, expected a rate from "1/d" to "100000/s"')
     return Rate(match[0], period_s / calls)

@@ -187,7 +187,8 @@ class _ModuleGenerator:
             return " | ".join([*others, "None"] if "null" in schema and others != ["Any"] else others) or "None"
         if isinstance(schema, str):
             return _PRIMITIVES.get(schema) or self._named_types.get(_strip_namespace(schema), "Any")
-        kind, logical = schema["type"], schema.get("logicalType")
+        kind = schema["type"]
+        logical = schema.get("logicalType")
         if kind in ("record", "error"):
             return self._record(schema)
         if kind == "array":
@@ -195,7 +196,8 @@ class _ModuleGenerator:
         if kind == "map":
             return f"dict[str, {self._format_hint(schema['values'])}]"
         if logical == "decimal" and kind == "bytes":
-            precision, scale = int(schema["precision"]), int(schema.get("scale", 0))
+            precision = int(schema["precision"])
+            scale = int(schema.get("scale", 0))
             return f"Annotated[Decimal, Field(precision={precision}, scale={scale})]"
         if kind in ("enum", "fixed"):
             symbols = ", ".join(map(json.dumps, schema.get("symbols", ())))

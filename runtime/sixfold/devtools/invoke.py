@@ -242,7 +242,8 @@ async def _to_record(
 ) -> Record:
     """Encodes `event` as if `function` had read it, in the partition of its key. Applies the function's `key_by`."""
     message = encode_input(event, attributes)
-    topic, key_field = function.get_input_topic(type(event)), function.key_by.get(type(event))
+    topic = function.get_input_topic(type(event))
+    key_field = function.key_by.get(type(event))
     key = get_key(event, key_field) if isinstance(key_field, str) else message.key
     partition = 0
     if process.bus is not None and key is not None:

@@ -57,7 +57,8 @@ def list_required_grants(
     """
     owner = function.target if isinstance(function, key_by.KeyByFunction) else function
     principal = template.replace("{function}", owner.name)
-    topology, topics = topology or Topology([owner]), list(topics)
+    topology = topology or Topology([owner])
+    topics = list(topics)
     grants = []
     for part in key_by.expand([function]):
         uses_by_resource: dict[tuple[Resource, str, Pattern], list[Use]] = {}

@@ -181,7 +181,9 @@ def write(recording: Recording, path: Path) -> int:
 
     Raises CaptureError if the file exists, cannot be created, or would exceed `BYTES_MAX`. No partial file is left.
     """
-    encoder, size, count = msgspec.json.Encoder(), 0, 0
+    encoder = msgspec.json.Encoder()
+    size = 0
+    count = 0
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
@@ -191,7 +193,8 @@ def write(recording: Recording, path: Path) -> int:
     try:
         with os.fdopen(descriptor, "wb") as file:
             for line in recording.lines():
-                size, count = size + file.write(encoder.encode(line) + b"\n"), count + 1
+                size = size + file.write(encoder.encode(line) + b"\n")
+                count = count + 1
                 if size > BYTES_MAX:
                     raise CaptureError(
                         f"the capture exceeds {BYTES_MAX:,} bytes; record fewer records with --count, or later ones"
@@ -263,7 +266,8 @@ async def capture(
     bus = process.require_bus()
     for cls in (*function.on, *function.emits) if function is not None else ():
         process.registry.add(cls)  # for a function from a file that is not in --app
-    inputs, size = [], 0
+    inputs = []
+    size = 0
     end_offsets = await reader.end_offsets(bus, starts)
     async with contextlib.aclosing(_read(bus, starts, end_offsets)) as records:
         async for record in records:
@@ -367,7 +371,8 @@ async def list_source_partitions(bus: Bus, function: AnyFunction) -> list[TopicP
 
 
 async def _read_outputs(bus: Bus, function: AnyFunction, records: Sequence[base.Record]) -> AsyncIterator[base.Record]:
-    causes, output_ids = {get_event_id(record).encode() for record in records}, set()
+    causes = {get_event_id(record).encode() for record in records}
+    output_ids = set()
     window_causes = tuple(f"{spec.name}/".encode() for spec in function.windows)
     since_ms = min((record.timestamp_ms for record in records), default=0) - SKEW_MS
     partitions = await list_partitions(bus, function.output_topics) if records else []

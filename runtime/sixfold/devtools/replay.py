@@ -412,7 +412,8 @@ def compare_with_expected(expected: Expectation, replay: Replay) -> list[Differe
     # As in the file, where a tuple is a list and NaN is null.
     actual = msgspec.json.decode(msgspec.json.encode(to_expectation(expected.function, replay)), type=Expectation)
     for position in dict.fromkeys([*expected.records, *actual.records]):
-        old, new = expected.records.get(position), actual.records.get(position)
+        old = expected.records.get(position)
+        new = actual.records.get(position)
         if old is None or new is None:
             differences.append(
                 _build_difference(position, "record", [] if old is None else [old], [] if new is None else [new])
@@ -506,7 +507,8 @@ def _is_same_timer(recorded: dict[str, Any], replayed: dict[str, Any]) -> bool:
 def _compare_rows(expected: dict[str, dict[str, Any]], actual: dict[str, dict[str, Any]]) -> list[Difference]:
     differences = []
     for table in sorted({*expected, *actual}):
-        old, new = expected.get(table, {}), actual.get(table, {})
+        old = expected.get(table, {})
+        new = actual.get(table, {})
         keys = [key for key in sorted({*old, *new}) if old.get(key, ...) != new.get(key, ...)]
         if keys:
             before, after = [{key: rows[key] for key in keys if key in rows} for rows in (old, new)]
@@ -525,7 +527,8 @@ def _compare_items(
 
     Their order is ignored, because outputs go to several topics.
     """
-    missing, extra = list(expected), []
+    missing = list(expected)
+    extra = []
     for actual_item in actual:
         if (index := next((index for index, old in enumerate(missing) if is_same(old, actual_item)), None)) is not None:
             del missing[index]

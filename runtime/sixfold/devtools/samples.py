@@ -84,7 +84,8 @@ def _build_value(annotated: Any, name: str, outer: tuple[type[Any], ...]) -> Any
 
 
 def _build_composite(hint: Any, name: str, outer: tuple[type[Any], ...]) -> Any:
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if origin in (typing.Union, UnionType):
         return None if NoneType in arguments else _build_value(arguments[0], name, outer)
     if origin is typing.Literal:

@@ -127,7 +127,8 @@ def pack_named(
     ):
         for name, source in sorted(directories.items()):
             member = tarfile.TarInfo(name)
-            member.type, member.mode = tarfile.DIRTYPE, source.stat().st_mode & MODE_MASK
+            member.type = tarfile.DIRTYPE
+            member.mode = source.stat().st_mode & MODE_MASK
             if member.mode != MODE_MASK:  # the mode of a directory that the archive does not list
                 _write_member(archive, member)
         for name, source in sources.items():
@@ -199,11 +200,13 @@ def _add(archive: tarfile.TarFile, source: Path, path: str, remaining_bytes: int
     """Adds a file, link or empty directory, and returns its size. A file above `remaining_bytes` is not written."""
     member = tarfile.TarInfo(path)
     if source.is_symlink():
-        member.type, member.linkname = tarfile.SYMTYPE, os.readlink(source)
+        member.type = tarfile.SYMTYPE
+        member.linkname = os.readlink(source)
         _write_member(archive, member)
         return 0
     if source.is_dir():
-        member.type, member.mode = tarfile.DIRTYPE, source.stat().st_mode & MODE_MASK
+        member.type = tarfile.DIRTYPE
+        member.mode = source.stat().st_mode & MODE_MASK
         _write_member(archive, member)
         return 0
     with source.open("rb") as file:
@@ -249,7 +252,8 @@ def convert(source: Path, target: Path) -> None:
                 with open_content() as content:
                     _write_member(archive, normalized, content)
             else:
-                normalized.type, normalized.linkname = member.type, member.linkname
+                normalized.type = member.type
+                normalized.linkname = member.linkname
                 _write_member(archive, normalized)
 
 
@@ -265,7 +269,8 @@ def convert_to_zip(source: Path, target: Path) -> None:
             kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
             entry.external_attr = (kind | (MODE_MASK if member.issym() else member.mode & MODE_MASK)) << 16
             if member.isreg():
-                entry.compress_type, entry.file_size = zipfile.ZIP_DEFLATED, member.size
+                entry.compress_type = zipfile.ZIP_DEFLATED
+                entry.file_size = member.size
                 with open_content() as content, archive.open(entry, "w") as packed:
                     shutil.copyfileobj(content, packed, 1 << 18)
             else:
@@ -440,15 +445,18 @@ def _to_tar_info(archive: zipfile.ZipFile, entry: zipfile.ZipInfo) -> tarfile.Ta
     if entry.flag_bits & 1 or entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
         raise ArchiveError(f"{entry.filename!r} in the artifact is encrypted, or not compressed by deflate")
     name = _decode_zip_name(entry)
-    member, mode = tarfile.TarInfo(name), entry.external_attr >> 16
+    member = tarfile.TarInfo(name)
+    mode = entry.external_attr >> 16
     if not mode or entry.create_system not in _ZIP_UNIX_SYSTEMS:
         mode = 0o755 if name.endswith("/") else 0o644
-    member.size, member.mode = entry.file_size, stat.S_IMODE(mode)
+    member.size = entry.file_size
+    member.mode = stat.S_IMODE(mode)
     if name.endswith("/"):
         member.type = tarfile.DIRTYPE
     elif stat.S_ISLNK(mode):
         with archive.open(entry) as content:
-            member.type, member.linkname = tarfile.SYMTYPE, content.read(_LINK_BYTES_MAX).decode()
+            member.type = tarfile.SYMTYPE
+            member.linkname = content.read(_LINK_BYTES_MAX).decode()
     return member
 
 

@@ -27,7 +27,9 @@ CHUNK_BYTES = 1 << 18
 """Size of a read or write; 256 KiB limits memory use and the number of calls."""
 _DIGEST = re.compile(r"[0-9a-f]{64}")
 _FILE_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,99}")
-_OWNERS, _DELETED, _PARTIAL = "owners", "deleted", ".partial-"
+_OWNERS = "owners"
+_DELETED = "deleted"
+_PARTIAL = ".partial-"
 _LOCK_POLL_S = 0.02
 
 Source = bytes | Path | AsyncIterable[bytes]
@@ -146,7 +148,8 @@ class DirectoryObjects:
         """Yields the object's content in chunks. Verifies the digest before it yields the last chunk."""
         file = await asyncio.to_thread(self._open, owner, digest)
         with file:
-            hasher, previous_chunk = hashlib.sha256(), b""
+            hasher = hashlib.sha256()
+            previous_chunk = b""
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 if previous_chunk:
                     yield previous_chunk

@@ -12,7 +12,8 @@ from pathlib import Path
 from sixfold import clock as clocks
 from sixfold import errors
 
-_POLL_INTERVAL_S, _POLL_INTERVAL_MAX_S = 0.005, 0.1
+_POLL_INTERVAL_S = 0.005
+_POLL_INTERVAL_MAX_S = 0.1
 """Wait between attempts of `hold`; it grows with the total wait."""
 
 

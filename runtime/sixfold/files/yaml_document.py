@@ -177,7 +177,8 @@ def read(text: bytes, file: str, *, strict: bool = True) -> Value:
 
 def _limit_aliases(root: yaml.Node, file: str) -> None:
     """Rejects a document that would be too large or too deep if its aliases were written out."""
-    pending, size = [(root, 0)], 0
+    pending = [(root, 0)]
+    size = 0
     while pending:
         node, depth = pending.pop()
         size += len(node.value)

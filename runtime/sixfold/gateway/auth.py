@@ -118,7 +118,8 @@ def _is_cross_site(headers: Headers) -> bool:
 
     Sources: W3C Fetch Metadata Request Headers, section 2.3; RFC 6454, section 7 (Origin).
     """
-    site, origin = headers.get("sec-fetch-site"), headers.get("origin")
+    site = headers.get("sec-fetch-site")
+    origin = headers.get("origin")
     if site is not None:
         return site not in ("same-origin", "none")
     return origin is not None and origin.partition("://")[2] != headers.get("host")

@@ -40,7 +40,8 @@ def routes(context: DashboardContext) -> list[Route]:
     async def redirect(_request: Request) -> Response:
         return Response(status_code=308, headers={"Location": "dashboard/"})
 
-    path, methods = "/dashboard/{path:path}", ("GET", "POST", "DELETE")
+    path = "/dashboard/{path:path}"
+    methods = ("GET", "POST", "DELETE")
     return [
         Route(path="/dashboard", endpoint=redirect, public=True),
         Route(

@@ -29,7 +29,9 @@ from sixfold.process import Process
 from sixfold.supervisor import control, entrypoint, listener
 from sixfold.tls import settings as tls_settings
 
-LIVENESS_PATH, READINESS_PATH, METRICS_PATH = "/livez", "/readyz", "/metrics"
+LIVENESS_PATH = "/livez"
+READINESS_PATH = "/readyz"
+METRICS_PATH = "/metrics"
 
 ListProcesses = Callable[[], Sequence[control.ProcessStatus]]
 
@@ -63,7 +65,8 @@ class FunctionServer:
         self, functions: Sequence[AnyFunction], bus: Bus, list_processes: ListProcesses
     ) -> AsyncIterator[str]:
         """Serves during the block, and yields the local URL. `list_processes` returns those that run `functions`."""
-        catalog, started = Catalog([SYSTEM], functions), asyncio.Event()
+        catalog = Catalog([SYSTEM], functions)
+        started = asyncio.Event()
         process = Process(name="run", data_dir=self.data_dir, registry=catalog.registry, bus=bus, ready=started.set)
         async with contextlib.AsyncExitStack() as stack:
             listen = stack.enter_context(listener.open_listener(self.host, self.port))

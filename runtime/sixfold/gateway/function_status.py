@@ -192,7 +192,8 @@ def compute_statuses(
     paused: Collection[str] = (),
 ) -> list[FunctionStatus]:
     """The status of every known or running function, sorted by name. `paused` has the names of the paused ones."""
-    live_reports, lost_reports = reports.get_alive(now_s), reports.get_lost(now_s)
+    live_reports = reports.get_alive(now_s)
+    lost_reports = reports.get_lost(now_s)
     running: dict[str, list[tuple[ProcessMetricsReported, FunctionReport]]] = {}
     for report in live_reports:
         for function_report in report.functions:
@@ -243,13 +244,15 @@ def estimate_quantile(bounds: Sequence[float], counts: Sequence[int], share: flo
 
     Returns the last bound if the value is above it, and None without observations.
     """
-    remaining, low = share * sum(counts), 0.0
+    remaining = share * sum(counts)
+    low = 0.0
     if not sum(counts) or not bounds:
         return None
     for bound, count in zip(bounds, counts, strict=False):
         if count and remaining <= count:
             return low + (bound - low) * remaining / count
-        remaining, low = remaining - count, bound
+        remaining = remaining - count
+        low = bound
     return bounds[-1]
 
 
@@ -294,12 +297,11 @@ def _compute_status(
     stall_s = detector.measure_stall_s(name, mark, now_s, has_work=has_work)
     if status not in ("halted", "stalled") and stall_s > STALL_TIMEOUT_S:
         description = f"{backlog.lag if backlog else 0} unhandled records and no progress for {stall_s:.0f} s"
-        status, reason = "stalled", description if function_reports else f"{description}; no process runs it"
+        status = "stalled"
+        reason = description if function_reports else f"{description}; no process runs it"
     elif lost and not function_reports:
-        status, reason = (
-            "gone",
-            f"the process {lost[0].process} (pid {lost[0].pid}) stopped reporting without a shutdown",
-        )
+        status = "gone"
+        reason = f"the process {lost[0].process} (pid {lost[0].pid}) stopped reporting without a shutdown"
     return FunctionStatus(
         name=name,
         status=status,

@@ -22,7 +22,8 @@ class Guard:
         self._route = route
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        route, principal = self._route, scope.get("principal")
+        route = self._route
+        principal = scope.get("principal")
         if not route.public and (principal is None or principal.kind not in route.allow):
             raise Problem(403, f"only {' and '.join(route.allow)} may call this; {_describe_caller(principal)}")
         limit = route.body_bytes_max

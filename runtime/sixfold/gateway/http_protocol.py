@@ -104,7 +104,8 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def close_if_late(self, now_s: float) -> None:
         """Closes a connection whose client is too slow. Responses to authenticated clients have no time limit."""
-        is_authenticated, waited_s = self.is_authenticated(), now_s - self._waits_since_s
+        is_authenticated = self.is_authenticated()
+        waited_s = now_s - self._waits_since_s
         if self.cycle is not None and not self.cycle.response_complete:
             is_late = not is_authenticated and waited_s > UNAUTHENTICATED_TIMEOUT_S
         else:  # reads the rest of the body, so that the client receives the response
@@ -137,12 +138,14 @@ class BoundedProtocol(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         if len(self.pipeline) >= PIPELINED_MAX:
-            self._is_full, self.cycle.keep_alive = True, False
+            self._is_full = True
+            self.cycle.keep_alive = False
             raise BufferError  # only an error stops the parser; uvicorn then calls `send_400_response`
         super().on_message_begin()
 
     def on_headers_complete(self) -> None:
-        self._in_head, self._head_bytes = False, 0
+        self._in_head = False
+        self._head_bytes = 0
         super().on_headers_complete()
 
     def on_body(self, body: bytes) -> None:

@@ -83,7 +83,8 @@ class DecisionCheck:
     def verify(self) -> None:
         """Raises MissingDecisionError unless the declared permission was allowed. Call it before a result is sent."""
         if self._pending is not None:
-            actions, resources = " or ".join(self._pending.actions), " or ".join(self._pending.resources)
+            actions = " or ".join(self._pending.actions)
+            resources = " or ".join(self._pending.resources)
             raise MissingDecisionError(
                 f"{self._call_name} ended without a decision: expected that {actions} is allowed on {resources}, found "
                 "no such check. Call `authorize` in its handler, or correct its declaration"

@@ -65,10 +65,12 @@ class SignatureAuthenticator:
         """
         request = _to_sigv4_request(scope)
         if not header:  # continues as the same call with its parameters in a form, also if it is rejected
-            scope["method"], scope["aws_presigned"] = "POST", True
+            scope["method"] = "POST"
+            scope["aws_presigned"] = True
             scope["headers"] = [(b"content-type", endpoint.FORM.encode()), *scope["headers"]]
         claim = await self._look_up_key(header, request)
-        scope["aws_region"], scope["aws_service"] = claim.signed.region, claim.signed.service
+        scope["aws_region"] = claim.signed.region
+        scope["aws_service"] = claim.signed.service
         if header and claim.signed.service == s3.SERVICE:
             await self._verify(claim, s3.get_payload_hash(scope))
             return claim.principal, s3.open_body(scope, receive)

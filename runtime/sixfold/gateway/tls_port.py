@@ -45,7 +45,8 @@ async def open_connection(
 
 async def _peek(connection: socket.socket) -> bytes:
     """Waits for the first byte of a connection, and leaves it there."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(connection.fileno(), readable.set)
     try:
         await readable.wait()

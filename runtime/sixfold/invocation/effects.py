@@ -190,7 +190,9 @@ class Effects(msgspec.Struct, eq=False):
     def _encode(
         self, event: Event | Tombstone, index: int, time_us: int, headers: publisher.Headers | None = None
     ) -> NewRecord:
-        attributes, process, event_id = self.attributes, self.process, self.event_id
+        attributes = self.attributes
+        process = self.process
+        event_id = self.event_id
         output_attributes = cloudevents.Attributes(
             id=self._derive_id(index),
             type=event.__event__.type,
@@ -259,7 +261,8 @@ class BatchEffects:
     def __getitem__(self, index: int) -> Effects:
         """Returns the effects of the record at `index`. They are created at first use."""
         if index not in self.by_index:
-            record, partition = self.records[index], self._partitions[index]
+            record = self.records[index]
+            partition = self._partitions[index]
             pending_rows = self._pending_rows.setdefault(partition.tp.partition, {})
             self.by_index[index] = _BatchRecordEffects(
                 self.function,

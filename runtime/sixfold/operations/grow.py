@@ -45,7 +45,8 @@ async def keep_state(process: Process, function: AnyFunction) -> Growth:
 
     `process.topology` must have its application. Raises UsageError if its state cannot be kept in this way.
     """
-    bus, name = process.require_bus(), function.name
+    bus = process.require_bus()
+    name = function.name
     if function.extension is not None or function.topic_patterns or function.raw_topics:
         raise errors.UsageError(f"{name} cannot have key_by=, so its state cannot be kept; {_GUIDE}")
     count = await _count_state_partitions(bus, function)
@@ -140,7 +141,8 @@ async def _move_positions(
     bus = process.require_bus()
     unordered = dataclasses.replace(target, ordering="partition")
     committed = await bus.committed(target.name)
-    offsets, texts = {}, {}
+    offsets = {}
+    texts = {}
     async with bus.assign(partitions, group=target.name, start=target.start) as consumer:
         for partition in partitions:
             is_new = partition.partition >= count and partition not in committed

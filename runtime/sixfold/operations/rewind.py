@@ -119,7 +119,8 @@ async def read_offsets(bus: Bus, function: AnyFunction, target: Target) -> dict[
         for partition in partitions:
             wait.count(len(offsets), len(partitions), "partitions")
             readable = await bus.offsets(partition)
-            start, initial = function.start, readable.start
+            start = function.start
+            initial = readable.start
             if partition.topic not in (function.retry_topic, function.by_key_topic) and start.at != "earliest":
                 initial = readable.end if start.at == "latest" else await bus.offset_at(partition, start.timestamp_ms)
             at_time = None
@@ -158,7 +159,8 @@ def build_plan(
     inputs = _list_inputs(function, {partition.topic for partition in offsets})
     _check_request(function, request, inputs)
     selected = _select_partitions(function, request, offsets)
-    moves, replayed = [], set[int]()
+    moves = []
+    replayed = set[int]()
     for partition in selected:
         entry = offsets[partition]
         if partition.topic in inputs or partition.topic == request.topic:
@@ -455,5 +457,6 @@ async def _empty_table(consumer: Consumer, step: StateStep, offsets: Mapping[Top
             while rows := await consumer.scan_rows(step.table, number, start=start, limit=ROWS_PER_COMMIT):
                 keys = [key for key, _ in rows]
                 await consumer.commit(state={(step.table, number): dict.fromkeys(keys)}, offsets=own_offsets)
-                start, count = keys[-1], count + len(keys)
+                start = keys[-1]
+                count = count + len(keys)
                 wait.count(count, unit="rows")

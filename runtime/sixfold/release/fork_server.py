@@ -114,7 +114,8 @@ def _serve(host: socket.socket) -> spawn.ForkRequest | None:
                 platform.signal_group(child.pid, signal.SIGKILL)
             return None
         request, (status_descriptor, *descriptors) = received
-        status, parent = socket.socket(fileno=status_descriptor), os.getpid()
+        status = socket.socket(fileno=status_descriptor)
+        parent = os.getpid()
         pid = _fork(status)
         if pid == 0:
             platform.end_with_parent(parent, signal.SIGKILL)

@@ -47,13 +47,15 @@ async def handle(event: dict[str, Any], _context: object) -> bytes:
 async def _call(call: Call) -> Reply:
     from sixfold.release.worker import load_application  # the host imports this module too
 
-    catalog, invocation = load_application(call.module_file).catalog, call.invocation
+    catalog = load_application(call.module_file).catalog
+    invocation = call.invocation
     functions = {function.name: function for function in catalog.user_functions}
     if invocation.function not in functions:
         return Rejection(
             f"expected one of this version's functions, {', '.join(functions)}; found {invocation.function}"
         )
-    function, payload = functions[invocation.function], invocation.payload.encode()
+    function = functions[invocation.function]
+    payload = invocation.payload.encode()
     process = await _get_process(call, catalog)
     try:
         if call.is_dry_run:

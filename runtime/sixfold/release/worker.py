@@ -101,7 +101,8 @@ async def _run_function(
     )
     async with _report_failure(channel):
         await _prepare(process, function, application.catalog)
-        is_open, stopping = asyncio.Event(), asyncio.Event()
+        is_open = asyncio.Event()
+        stopping = asyncio.Event()
         topics = application.catalog.topic_settings.values()
         work = asyncio.create_task(
             runner.run_functions(

@@ -150,7 +150,8 @@ class RegistryClient:
 
     async def _request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Any:
         """Sends a request to the registry and returns its JSON. After a temporary failure, tries the next URL."""
-        urls, reason = self._settings.urls, ""
+        urls = self._settings.urls
+        reason = ""
         backoff = Backoff(self._settings.backoff_s, _BACKOFF_MAX_S, rng=self._rng, jitter=EQUAL_JITTER)
         for attempt in range(1, self._settings.attempts_max + 1):
             index = (self._preferred_index + attempt - 1) % len(urls)
@@ -238,7 +239,8 @@ def _parse_error_body(response: httpx.Response) -> tuple[int, str]:
 
 
 def _parse_response(response: httpx.Response, method: str, path: str) -> Any:
-    status, request_line = response.status_code, f"{method} {path.partition('?')[0]}"
+    status = response.status_code
+    request_line = f"{method} {path.partition('?')[0]}"
     if response.is_success:
         try:
             return response.json()

@@ -82,7 +82,8 @@ class SchemaResolver:
         async with self._lock:
             if identifier in self._resolved:
                 return
-            now_s, missing = self._process.clock.monotonic(), self._missing.get(identifier)
+            now_s = self._process.clock.monotonic()
+            missing = self._missing.get(identifier)
             if missing is None or now_s >= missing.retry_at_s:
                 schema, reason = await self._look_up(unknown)
                 if schema is not None:

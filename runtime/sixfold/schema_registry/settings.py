@@ -36,7 +36,8 @@ VARIABLES = {
     "Readers accept both.",
 }
 """Every variable that is read, by its name after `PREFIX`, with its description for the documentation."""
-_TRUE, _FALSE = ("true", "yes", "1"), ("false", "no", "0")
+_TRUE = ("true", "yes", "1")
+_FALSE = ("false", "no", "0")
 
 
 class SubjectStrategy(enum.Enum):
@@ -133,7 +134,9 @@ def with_url(settings: RegistrySettings, url: str) -> RegistrySettings:
 
     `url` may be several URLs, separated by commas. A user and password in a URL replace those in `settings`.
     """
-    urls, user, password = [], settings.user, settings.password
+    urls = []
+    user = settings.user
+    password = settings.password
     for part in filter(None, (piece.strip() for piece in url.split(","))):
         if part == EMBEDDED:
             urls.append(part)

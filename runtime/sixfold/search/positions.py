@@ -59,7 +59,8 @@ def find_related(
             ids.add(node.correlation_id)
         return {node, *filter(None, ids), *(run_keys[alias] for alias in ids if alias in run_keys)}
 
-    remaining, links = {node: list_links(node) for node in nodes}, set(links)
+    remaining = {node: list_links(node) for node in nodes}
+    links = set(links)
     while reached := [node for node, own in remaining.items() if not links.isdisjoint(own)]:
         links.update(*map(remaining.pop, reached))
     return set(nodes) - remaining.keys()

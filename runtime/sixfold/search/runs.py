@@ -53,8 +53,11 @@ class Runs:
         assert isinstance(message, inbox.Message)
         if message.kind not in _EXTERNAL_KINDS or message.is_automatic:
             return None
-        node.kind, node.function, node.run_id = "run", workflow, run_id
-        node.detail, node.cause_ms = f"{message.kind} {message.name}".rstrip(), message.source_ms
+        node.kind = "run"
+        node.function = workflow
+        node.run_id = run_id
+        node.detail = f"{message.kind} {message.name}".rstrip()
+        node.cause_ms = message.source_ms
         if message.kind == "start":
             self._starts[node.ids[0]] = node
         else:
@@ -100,7 +103,9 @@ class Runs:
 
     async def _describe_request(self, reader: store.RunReader, node: Node) -> str:
         assert node.record is not None
-        (kind, event_id), key, offset = self._requests[node], (node.function, node.run_id), node.record.offset
+        (kind, event_id) = self._requests[node]
+        key = (node.function, node.run_id)
+        offset = node.record.offset
         if key not in self._stored:
             run = await reader.read_run(node.run_id)
             early = [] if run else await reader.read_early_signals(node.run_id)

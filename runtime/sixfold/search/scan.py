@@ -68,7 +68,8 @@ class Scan:
         written = await self._bus.written_offsets(partitions)
         ends = await reader.end_offsets(self._bus, [tp for tp in partitions if written[tp].end])
         for tp in partitions:
-            start, end = starts[tp.partition], ends.get(tp, 0)
+            start = starts[tp.partition]
+            end = ends.get(tp, 0)
             if start > max(end, written[tp].end):
                 raise errors.UsageError(f"{tp.topic}:{tp.partition}: expected an offset up to {end}, found {start}")
             if start_ms is not None and end:
@@ -141,7 +142,8 @@ class Scan:
 
     def list_gaps(self) -> list[Gap]:
         """Returns what was not read so far, and what the topic no longer has."""
-        name, gaps = self.spec.name, []
+        name = self.spec.name
+        gaps = []
         if count := self.count_remaining():
             gaps.append(Gap("limit", f"the remaining {count:,} offsets of {name}, because a limit was reached"))
         if self.deleted:

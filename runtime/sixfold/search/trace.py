@@ -256,7 +256,8 @@ class Tracer:
         get_header = dict(record.headers).get
         if binding.format_position_id(record) in ids:  # the id of a record whose headers were copied
             return True
-        event_id, correlation_id = get_header("ce_id"), get_header("ce_correlationid")
+        event_id = get_header("ce_id")
+        correlation_id = get_header("ce_correlationid")
         if event_id and correlation_id:
             return (
                 correlation_id in encoded_ids or event_id in encoded_ids or get_header("ce_causationid") in encoded_ids
@@ -274,7 +275,8 @@ class Tracer:
         self._budgets.append(budget)
 
         async def read(scan: Scan) -> None:
-            name, first_times_ms = scan.spec.name, dict[int, int]()
+            name = scan.spec.name
+            first_times_ms = dict[int, int]()
             async with contextlib.aclosing(scan.read(budget)) as batches:
                 async for records in batches:
                     first_times_ms.setdefault(records[0].partition, records[0].timestamp_ms)
@@ -380,7 +382,8 @@ class Tracer:
                     when_set = msgspec.structs.replace(node, time_ms=timer.set_ms or None)
                     is_false = positions.detach_false_effects([when_set], self._nodes.values())
                     if not is_false and self._has_room(self._annotations):
-                        node.kind, node.detail = "timer", f"{node.detail} not yet published".lstrip()
+                        node.kind = "timer"
+                        node.detail = f"{node.detail} not yet published".lstrip()
                         self._annotations.append(node)
                 start = rows[-1][0] + b"\0"
                 if len(rows) == _TIMERS_PER_READ and self._clock.monotonic() >= self._deadline_s:

@@ -65,19 +65,25 @@ def to_node(record: Record) -> Node:
     original = record
     if record.topic.endswith(".retry") and (retried := retry.parse_retry_record(record)).record is not record:
         original = retried.record
-        node.kind, node.function = "retry", record.topic.removesuffix(".retry")
+        node.kind = "retry"
+        node.function = record.topic.removesuffix(".retry")
         node.detail = f"attempt {retried.attempt}"
         if retried.redrives and retried.attempt == 1:
-            node.kind, node.detail = "redrive", f"redrive {retried.redrives}"
+            node.kind = "redrive"
+            node.detail = f"redrive {retried.redrives}"
     elif is_dead_letter:
         letter = dead_letters.parse_dead_letter(record)
         original = Record(letter.topic, letter.partition, letter.offset, letter.timestamp_ms, None, None, ())
-        node.kind, node.function = "dead letter", letter.function
+        node.kind = "dead letter"
+        node.function = letter.function
         node.detail = f"{letter.error_type.rpartition('.')[2]}: {letter.error_message} (attempt {letter.attempts})"
     elif record.topic.endswith(BY_KEY_SUFFIX):
-        node.kind, node.function, node.detail = "copy", record.topic.removesuffix(BY_KEY_SUFFIX), "by key_by"
+        node.kind = "copy"
+        node.function = record.topic.removesuffix(BY_KEY_SUFFIX)
+        node.detail = "by key_by"
     else:
-        node.function, node.parent_id = attributes.source.removeprefix(_FUNCTION_SOURCE), attributes.causation_id
+        node.function = attributes.source.removeprefix(_FUNCTION_SOURCE)
+        node.parent_id = attributes.causation_id
     node.ids = (*filter(None, [attributes.id]), *list_position_ids(original))
     if record.topic == INVOCATIONS_TOPIC and record.key:
         node.ids += (record.key.decode(errors="replace"),)
@@ -141,7 +147,8 @@ def arrange(nodes: Iterable[Node]) -> list[Node]:
         while stack:
             node, depth = stack.pop()
             if node not in visited:
-                visited[node], node.depth = None, depth
+                visited[node] = None
+                node.depth = depth
                 stack += [(child, depth + 1) for child in reversed(children.get(node, ()))]
     return list(visited)
 
@@ -155,7 +162,8 @@ def _find_owners(ordered: list[Node]) -> dict[str, Node]:
         first = owners.setdefault(node.ids[0], node)
         if first is not node and node.kind == "event":
             if first.function == node.function:
-                node.kind, node.parent_id = "duplicate", node.ids[0]
+                node.kind = "duplicate"
+                node.parent_id = node.ids[0]
             else:
                 first.detail = node.detail = "another source has used this id too, so their effects may be mixed"
         for alias in node.ids:

@@ -100,7 +100,8 @@ class Copartitioning:
         record = self._misplaced
         with contextlib.suppress(BusError):
             if record is not None and record.topic in (topic_specs := await self._bus.topics(self._partitions)):
-                before, now = self._partitions[record.topic], topic_specs[record.topic].partitions
+                before = self._partitions[record.topic]
+                now = topic_specs[record.topic].partitions
                 if now != before:
                     raise self._partition_count_error(record.topic, before, now, _format_position(record))
 
@@ -164,10 +165,8 @@ class Copartitioning:
     def _error(self, problem: str, fix: str, first: str = "") -> CopartitioningError:
         consequence = "rows of a key would be in different partitions"
         if not (self._function.tables or self._has_named_timers):
-            consequence, fix = (
-                "redelivered events would not be recognized",
-                f'{fix}. Or declare delivery="at-least-once"',
-            )
+            consequence = "redelivered events would not be recognized"
+            fix = f'{fix}. Or declare delivery="at-least-once"'
         since = f"from {first} on, " if first else ""
         return CopartitioningError(f"{self._function.name}: {problem}: {since}{consequence}. {fix}")
 

@@ -81,7 +81,8 @@ def list_inputs(function: AnyFunction) -> tuple[Input, ...]:
 
 
 def _list_type_inputs(function: AnyFunction, cls: type[Event]) -> list[Input]:
-    declared, field = cls.__event__, function.key_by.get(cls)
+    declared = cls.__event__
+    field = function.key_by.get(cls)
     if declared.topic == topics.TICKS.name:  # all schedules share it
         return []
     key = "ALL" if field is ALL else repr(field or declared.key)

@@ -117,7 +117,8 @@ class Deduplicator:
             except BusError as error:
                 raise errors.TemporaryError(f"cannot read the ids of handled events yet: {error}") from error
             for key, value in rows:
-                created_at_ms, digests = _KEY.unpack(key)[0], array("Q")
+                created_at_ms = _KEY.unpack(key)[0]
+                digests = array("Q")
                 digests.frombytes(value)
                 self._remember(digests, created_at_ms)
                 self._rows.append((created_at_ms, key, len(digests)))
@@ -145,7 +146,8 @@ class Deduplicator:
 
         They store the hashes of the events that were handled since the last call, and delete old hashes.
         """
-        rows, now_ms = dict[bytes, bytes | None](), self._last_ms
+        rows = dict[bytes, bytes | None]()
+        now_ms = self._last_ms
         for start in range(0, len(self._unwritten), ROW_IDS_MAX):
             digests = self._unwritten[start : start + ROW_IDS_MAX]
             key = _KEY.pack(now_ms, digests[-1])
@@ -193,7 +195,8 @@ class Deduplicator:
         Hashes are grouped by time, and each group expires as a whole.
         """
         if self._read_certain_ms is not None and not 0 <= now_ms - self._lead_read_ms < LEAD_AGE_MS_MAX:
-            self._lead_ms, self._lead_read_ms = max(0, now_ms - self._read_certain_ms()), now_ms
+            self._lead_ms = max(0, now_ms - self._read_certain_ms())
+            self._lead_read_ms = now_ms
         oldest_ms = now_ms - self._lead_ms - self._keep_ms
         while self._generations and self._generations[0][0] < oldest_ms:
             self._generations.popleft()

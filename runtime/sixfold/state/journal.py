@@ -106,7 +106,8 @@ class Journal:
         `records` has pairs: a record, and its partition's number from the method `assign_numbers`. Offsets must ascend within
         each partition. Only the first `RUNS_MAX - 1` ranges of consecutive offsets are recorded.
         """
-        (first, number), (last, _) = records[0], records[-1]
+        (first, number) = records[0]
+        (last, _) = records[-1]
         if last.offset - first.offset == len(records) - 1 and {partition_number for _, partition_number in records} == {
             number
         }:

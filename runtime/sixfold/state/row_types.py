@@ -127,7 +127,8 @@ def _is_same_scalar(stored: Any, read: Any) -> bool:
 
 
 def _walk(hint: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
-    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    origin = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
     yield _Part(path, _ADDRESS.sub("", repr(hint)))
     if hint in ancestors or origin is typing.Literal:
         return
@@ -161,7 +162,8 @@ def _walk_members(cls: Any, path: str) -> Iterator[_Part]:
 
 
 def _walk_fields(cls: Any, path: str, ancestors: tuple[Any, ...]) -> Iterator[_Part]:
-    config, fields = getattr(cls, "__struct_config__", None), _list_fields(cls)
+    config = getattr(cls, "__struct_config__", None)
+    fields = _list_fields(cls)
     is_tuple = issubclass(cls, tuple) or bool(config and config.array_like)
     if cls in (Any, object) or (issubclass(cls, Mapping) and not fields):
         yield _Part(f"{path}.{_ANY_FIELD}", is_field=True)

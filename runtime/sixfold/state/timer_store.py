@@ -245,7 +245,8 @@ class TimerStore:
                 rows[exact.encode()] = msgspec.msgpack.encode(_Target(exact.time_ms, len(value)))
                 self._note_entry(exact)
         if self._first is None:
-            self._summary, self._correction_start = _Summary(), FAR_PREFIX
+            self._summary = _Summary()
+            self._correction_start = FAR_PREFIX
         rows[SUMMARY_KEY] = None if self._first is None else msgspec.msgpack.encode(self._summary)
         return rows
 
@@ -283,7 +284,8 @@ class TimerStore:
         if correction.last_key is not None:
             self._correction_start = correction.last_key + b"\0"
             return {}
-        self._summary.set_ms_max, self._correction_start = self._corrected_set_ms_max, FAR_PREFIX
+        self._summary.set_ms_max = self._corrected_set_ms_max
+        self._correction_start = FAR_PREFIX
         return {SUMMARY_KEY: msgspec.msgpack.encode(self._summary)}
 
 

@@ -206,7 +206,8 @@ class _Rows:
 
     async def iterate_due(self) -> AsyncGenerator[tuple[int, str], None]:
         """Yields the end and the row of each entry of the index. Pages grow, because often only one entry is due."""
-        after, page_rows = None, _FIRST_PAGE_ROWS
+        after = None
+        page_rows = _FIRST_PAGE_ROWS
         while True:
             page = await self._open(Any).scan(_DUE, after=after, limit=page_rows)
             for due_row, _ in page:

@@ -285,7 +285,8 @@ class Child:
         """Runs the process once, notes why it ended, and reports the end to the state machine."""
         self._started = self._clock.monotonic()
         self._started_at_ms = clocks.now_ms(self._clock)
-        self._is_unresponsive, end_event = False, ChildEvent.EXITED
+        self._is_unresponsive = False
+        end_event = ChildEvent.EXITED
         try:
             code = await self._run()
             self.was_killed = code < 0
@@ -295,9 +296,12 @@ class Child:
             self.failures += 1
         else:
             if self.state is ChildState.STOPPING:
-                self._reason, self.failures = "stopped", 0
+                self._reason = "stopped"
+                self.failures = 0
             elif code == entrypoint.FINISHED_CODE:
-                self._reason, self.failures, end_event = "stopped for good; see its log", 0, ChildEvent.FINISHED
+                self._reason = "stopped for good; see its log"
+                self.failures = 0
+                end_event = ChildEvent.FINISHED
             else:
                 self._reason = self._describe_exit(code)
                 ran_s = self._clock.monotonic() - self._started
@@ -326,7 +330,8 @@ class Child:
             descriptors[entrypoint.LISTEN_VARIABLE] = self._listen.fileno()
         environment = {**self._environment, supervisor_channel.NAME_VARIABLE: self.spec.name}
         with contextlib.ExitStack() as stack:
-            output, error_output = 1, 2
+            output = 1
+            error_output = 2
             if self._log is None:
                 environment[entrypoint.TERMINAL_VARIABLE] = "yes"
             else:

@@ -28,7 +28,8 @@ from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
 
 _MODULES = ("sixfold.cli.main", "sixfold.cli.run", "sixfold.worker.runner", "uvloop")
-_SIXFOLD, _RUN_PLANNED = "sixfold", "sixfold.cli.main:run_planned"
+_SIXFOLD = "sixfold"
+_RUN_PLANNED = "sixfold.cli.main:run_planned"
 """The module of the command line, and the function that runs a planned process without parsing with typer. Named as
 text, because its module imports the supervisor."""
 _ANY_KEY = b"""-----BEGIN PUBLIC KEY-----
@@ -58,7 +59,8 @@ def start_fork_server(
     supervisor_end, server_end = socket.socketpair()
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-    parent, pid = os.getpid(), os.fork()
+    parent = os.getpid()
+    pid = os.fork()
     if pid:
         server_end.close()
         os.close(output)
@@ -124,7 +126,8 @@ def _iter_fillers() -> Iterator[bytes]:
 
     Later objects then go to new pages, so a forked process copies fewer of the pages that it shares.
     """
-    empty, pool_bytes = sys.getsizeof(b""), 16 * 1024
+    empty = sys.getsizeof(b"")
+    pool_bytes = 16 * 1024
     for size in range(48, 513, 16):
         last = in_a_row = 0
         for _ in range(_FILLERS_MAX):

@@ -33,7 +33,8 @@ RUNTIME = (
     LOG,
     Format(name="tables", summary="Rows of tables, timers and ids of handled events", version=3, oldest=2),
 )
-_SETTINGS, _SCHEMAS = "bus.topics", "bus.events"
+_SETTINGS = "bus.topics"
+_SCHEMAS = "bus.events"
 _SUMMARIES = {_SETTINGS: "Settings of topics", _SCHEMAS: "Schemas of the events of Sixfold's services"}
 
 Verdict = Literal["ok", "warning", "rejected"]
@@ -158,7 +159,8 @@ def check(data_dir: Path, bus_url: str, catalog: Catalog | None = None, *, outsi
     checks data outside the directory, which may need the network. Raises FormatError or OSError if the directory's file
     `formats.json` cannot be read.
     """
-    stamp, is_embedded = read(data_dir), bus_url.startswith("embedded:")
+    stamp = read(data_dir)
+    is_embedded = bus_url.startswith("embedded:")
     formats = {data_format.name: data_format for data_format in list_installed()}
     findings = {
         name: _check_format(

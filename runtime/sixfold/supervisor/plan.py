@@ -199,7 +199,8 @@ def parse_command(args: Sequence[str]) -> Command:
     run_index = next(index for index in range(0, len(args), 2) if args[index] == "run")
     before = list(zip(args[:run_index:2], args[1:run_index:2], strict=True))
     global_options = dict(before)
-    rest, only = args[run_index + 1 :], tuple[str, ...]()
+    rest = args[run_index + 1 :]
+    only = tuple[str, ...]()
     if rest[0] == "--only":
         only, rest = tuple(rest[1].split(",")), rest[2:]
     return Command(

@@ -299,11 +299,14 @@ class ForkSpawner:
     async def _start_server(self) -> None:
         if self._first is not None:
             server, self._first = self._first, None
-            self._server, self._channel, self._is_server_ready = ForkedProcess(server.pid), server.channel, False
+            self._server = ForkedProcess(server.pid)
+            self._channel = server.channel
+            self._is_server_ready = False
             return
         supervisor_end, server_end = socket.socketpair()
         supervisor_end.setblocking(False)
-        self._channel, self._is_server_ready = supervisor_end, False
+        self._channel = supervisor_end
+        self._is_server_ready = False
         self._log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         output = os.open(self._log, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with server_end:

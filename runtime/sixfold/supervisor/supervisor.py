@@ -209,7 +209,8 @@ class Supervisor:
     @contextlib.asynccontextmanager
     async def _open_bus(self) -> AsyncIterator[bus.Bus]:
         """Opens the bus and creates all topics."""
-        url, data_dir = self._settings.bus_url, self._settings.data_dir
+        url = self._settings.bus_url
+        data_dir = self._settings.data_dir
         async with contextlib.AsyncExitStack() as stack:
             try:
                 async with asyncio.timeout(BUS_WAIT_S):

@@ -135,7 +135,8 @@ async def wait_until_unresponsive(end: socket.socket) -> bool:
                 continue
             if not reading.result():
                 return False
-            wait_s, missed = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS, 0
+            wait_s = HEARTBEAT_TIMEOUT_S / HEARTBEAT_WAITS
+            missed = 0
             reading = loop.create_task(loop.sock_recv(end, 64))
         return True
     except OSError:

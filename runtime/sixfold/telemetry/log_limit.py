@@ -63,7 +63,8 @@ class LogLimit:
         with self._lock:
             now_s = self._monotonic()
             if now_s >= self._window_end_s and not self._is_flush_due:
-                self._repeats, self._window_end_s = {}, now_s + WINDOW_S
+                self._repeats = {}
+                self._window_end_s = now_s + WINDOW_S
             if kind not in self._repeats and len(self._repeats) >= KINDS_MAX:
                 return line
             repeats = self._repeats.setdefault(kind, _Repeats(0, {}))
@@ -80,7 +81,8 @@ class LogLimit:
         """Ends the window, and writes the counts of dropped lines."""
         with self._lock:
             ended, self._repeats = self._repeats, {}
-            self._window_end_s, self._is_flush_due = float("-inf"), False
+            self._window_end_s = float("-inf")
+            self._is_flush_due = False
         for repeats in ended.values():
             if repeats.count > REPEATS_MAX:
                 fields = {**repeats.last_line, SUPPRESSED: repeats.count - REPEATS_MAX}

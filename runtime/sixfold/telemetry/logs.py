@@ -84,7 +84,8 @@ def _read_backwards(files: list[Path]) -> Iterator[bytes]:
     """Yields the non-empty lines of `files` in reverse order."""
     for path in files:
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            position, rest = file.seek(0, os.SEEK_END), b""
+            position = file.seek(0, os.SEEK_END)
+            rest = b""
             while position > 0:
                 size = min(BLOCK_BYTES, position)
                 position -= size

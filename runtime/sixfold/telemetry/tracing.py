@@ -52,7 +52,9 @@ ATTRIBUTE_NAMES: dict[str, str] = {
 }
 """Full attribute names by short name."""
 
-SEND, CREATE, PROCESS = "send", "create", "process"
+SEND = "send"
+CREATE = "create"
+PROCESS = "process"
 """Operations: publishing an event, emitting an event that is published with others, handling records."""
 
 

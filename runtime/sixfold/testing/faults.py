@@ -191,7 +191,8 @@ class Chaos:
     async def _run_extra_workers(self) -> None:
         while self._pending_rebalances:
             assert self._create_worker is not None
-            worker, stopping = self._create_worker(self._pending_rebalances.pop(0)), asyncio.Event()
+            worker = self._create_worker(self._pending_rebalances.pop(0))
+            stopping = asyncio.Event()
             worker_task = asyncio.create_task(worker.run(stopping), name=f"{worker.function.name} second worker")
             await _wait_until(lambda: worker_task.done() or bool(worker.count_backlog()), JOIN_TIMEOUT_S)  # noqa: B023 (used at once)
             await _wait_until(lambda: worker_task.done() or worker.counters.records > 0, EXTRA_WORKER_S)  # noqa: B023

@@ -97,7 +97,8 @@ class LocalKeys:
 
     async def get_encryption_key(self, key_id: str, context: Mapping[str, str], size_bytes: int) -> tuple[bytes, bytes]:
         self._check(key_id)
-        blob, key = os.urandom(16), os.urandom(32)
+        blob = os.urandom(16)
+        key = os.urandom(32)
         self._data_keys[blob] = (key_id, dict(context), key)
         return key, blob
 
@@ -546,7 +547,8 @@ class Harness:
 
     def _list_timer_times_s(self) -> list[float]:
         """Returns future times at which a timer of a workflow may be due, on the monotonic clock."""
-        now_ms, now_s = clocks.now_ms(self.clock), self.clock.monotonic()
+        now_ms = clocks.now_ms(self.clock)
+        now_s = self.clock.monotonic()
         activities = [run.worker.get_activity() for run in self._runners if run.worker is not None]
         times_ms = [time_ms for activity in activities for time_ms in activity.timers_ms]
         return [now_s + (time_ms - now_ms) / 1000 for time_ms in times_ms if time_ms > now_ms]

@@ -60,7 +60,8 @@ class Authority:
         """Returns a new key, with a certificate for the names and addresses `hosts`. Raises UsageError."""
         key = ec.generate_private_key(ec.SECP256R1())
         names = dict.fromkeys(map(to_general_name, hosts))
-        subject, serial_number = _to_name("Sixfold gateway"), x509.random_serial_number()
+        subject = _to_name("Sixfold gateway")
+        serial_number = x509.random_serial_number()
         builder = x509.CertificateBuilder(
             self._name, subject, key.public_key(), serial_number, now - BACKDATING, now + LIFETIME
         )

@@ -221,7 +221,8 @@ def _parse_chain(content: bytes, path: str) -> list[x509.Certificate]:
 
 def _load(content: tuple[bytes, bytes], tls_settings: TlsSettings) -> _Loaded:
     certificate_pem, key_pem = content
-    certificate_file, key_file = tls_settings.certificate_file, tls_settings.key_file
+    certificate_file = tls_settings.certificate_file
+    key_file = tls_settings.key_file
     chain = _parse_chain(certificate_pem, certificate_file)
     try:
         key = serialization.load_pem_private_key(key_pem, password=None)

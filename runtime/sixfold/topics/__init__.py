@@ -152,7 +152,8 @@ def _list_framework_uses(function: AnyFunction) -> Iterator[Use]:
     else:
         yield Use(function.retry_topic, READ, "redriven dead letters", role="redrive")
     yield Use(function.dead_letter_topic, WRITE, "dead letters", role="dead-letter")
-    pause, handled = build_pause_spec(function.name), build_handled_spec(function.name)
+    pause = build_pause_spec(function.name)
+    handled = build_handled_spec(function.name)
     yield Use(pause.name, READ, "learns of a pause", role="operator", spec=pause, is_state=True)
     yield Use(handled.name, (), "handled dead letters", role="operator", spec=handled)
     if filter_user_types((*function.on, *function.reads)):
@@ -218,7 +219,8 @@ def collect_required_topics(
     settings from `existing`, the topics on the bus, or gets the defaults if it is new. Retry and dead-letter topics
     accept the largest record of their source topics. Raises DeclarationError if declarations contradict each other.
     """
-    functions, events = key_by.expand(functions), list(events)
+    functions = key_by.expand(functions)
+    events = list(events)
     uses = [(function, use) for function in functions for use in list_uses(function) if use.resource == "topic"]
     fixed = {use.name: use.spec for _, use in uses if use.spec is not None and use.role != "changelog"}
     settings = resolve_declared_settings({**_FRAMEWORK_TOPICS, **fixed, **settings}, existing)
@@ -319,7 +321,8 @@ def resolve_event_settings(
     declared: dict[tuple[str, str], tuple[object, type[Event]]] = {}
     combined: dict[str, TopicOptions] = {}
     for cls in dict.fromkeys(classes):
-        topic, options = cls.__event__.topic, cls.__event__.topic_options
+        topic = cls.__event__.topic
+        options = cls.__event__.topic_options
         for option, value in options._asdict().items():
             if value is None or topic in settings:
                 continue

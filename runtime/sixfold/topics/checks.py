@@ -54,7 +54,8 @@ def check_settings(
     """
     required = topics.collect_required_topics([function], settings, existing)
     for use in filter_guarded(topics.list_uses(function, topology)):
-        spec, current = required.get(use.name) or use.spec, existing.get(use.name)
+        spec = required.get(use.name) or use.spec
+        current = existing.get(use.name)
         if spec is not None and current is not None and loses_records(spec, current):
             command = "sixfold topics apply --all" if use.name in settings else "sixfold --app APP topics apply"
             raise UnsafeTopicError(f"{function.name}: {describe_loss(spec, current, command=command)}")
@@ -110,7 +111,10 @@ def find_replica_problems(
     Kafka lowers `min.insync.replicas` to the number of replicas, so it accepts writes to a topic with a single one
     although that setting is 2. A topic that is declared with one replica is no problem.
     """
-    too_few, single, blocked, behind = [], [], [], []
+    too_few = []
+    single = []
+    blocked = []
+    behind = []
     for name, (_, partitions, settings, brokers) in sorted(descriptions.items()):
         in_sync_min = int(settings.get("min.insync.replicas") or 1)
         replicas = min(len(partition.replicas) for partition in partitions)

@@ -107,7 +107,8 @@ class BatchProcessor(Processor):
         has_failed = False
         is_stopped = self.stopped()
         for item in items:
-            record, partition = item.record, item.partition
+            record = item.record
+            partition = item.partition
             failed_attempts = _count_failed_attempts(item) if partition.attempts else 0
             is_leaving = is_stopped or not partition.accepting
             if is_leaving and not partition.fills_gap(record, failed_attempts + 1):
@@ -132,9 +133,11 @@ class BatchProcessor(Processor):
         A TemporaryError means that the record may be decodable later.
         """
         decoded: list[Event | Exception | SkipReason] = []
-        decode, reads_retry_topic = self._decode, self._retry_topic is not None
+        decode = self._decode
+        reads_retry_topic = self._retry_topic is not None
         for item in items:
-            record, partition = item.record, item.partition
+            record = item.record
+            partition = item.partition
             original = self._get_original(record) if reads_retry_topic else record
             try:
                 if partition.deduplicator is not None and not partition.deduplicator.loaded:
@@ -180,7 +183,8 @@ class BatchProcessor(Processor):
         wait_s = 0.0
         for index, item in enumerate(items):
             record = item.record
-            event, scope = decoded[index], self._get_ordering_scope(index, record, item.partition)
+            event = decoded[index]
+            scope = self._get_ordering_scope(index, record, item.partition)
             if isinstance(event, errors.TemporaryError) and scope not in blocked and not self._is_expired(record):
                 wait_s = max(wait_s, self._wait_to_read_s(record, event))
                 blocked.add(scope)
@@ -221,7 +225,8 @@ class BatchProcessor(Processor):
         events: list[Event] = []
         digests: set[int] = set()
         for item, event in zip(items, decoded, strict=True):
-            record, partition = item.record, item.partition
+            record = item.record
+            partition = item.partition
             try:
                 self._check_age(record)
                 if isinstance(event, Exception):
@@ -325,7 +330,8 @@ class BatchProcessor(Processor):
 
     async def _complete_record(self, item: queues.QueuedRecord, effects: Effects | None) -> Exception | None:
         """Adds one record of a batch and its effects to the next commit. Returns the error if they cannot be stored."""
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         try:
             results = NO_RESULTS if effects is None or effects.is_empty() else await self._encode_results(effects)
         except Exception as error:

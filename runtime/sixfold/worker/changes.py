@@ -66,7 +66,8 @@ async def list_partitions(bus: Bus, pattern: str) -> list[TopicPartition]:
 
 async def find_starts(bus: Bus, group: str, pattern: str, start: Start) -> dict[TopicPartition, int]:
     """Returns the offset at which the group would continue in each partition of a topic."""
-    committed, starts = await bus.committed(group), {}
+    committed = await bus.committed(group)
+    starts = {}
     for partition in await list_partitions(bus, pattern):
         offsets = await bus.offsets(partition)
         if partition in committed or start.at == "earliest":
@@ -109,9 +110,12 @@ def _matches(partition: TopicPartition, item: Input) -> bool:
 async def has_rows(table_reader: TableReader, table: str, number: int, kind: str) -> bool:
     """Whether a partition of a table has rows, open windows or named timers. `kind` is `Declaration.kind`."""
     if kind == NAMED_TIMERS:  # far timers are stored by their time, so any timer counts
-        table, start, end = TIMERS_TABLE, b"", timers.SUMMARY_KEY
+        table = TIMERS_TABLE
+        start = b""
+        end = timers.SUMMARY_KEY
     elif kind == PLAIN_TABLE:
-        start, end = b"", rows.INDEX_START
+        start = b""
+        end = rows.INDEX_START
     else:
         start, end = windows.DUE_RANGE
     return bool(await table_reader.scan_rows(table, number, start=start, end=end, limit=1))
@@ -154,7 +158,8 @@ async def check_key_by(process: Process, function: AnyFunction) -> None:
 async def check_tables(process: Process, function: AnyFunction) -> None:
     """Checks all partitions of the function's tables from outside its group. Raises IncompatibleChangeError."""
     bus = process.require_bus()
-    check, table_reader = TableCheck(process, function), CommittedRows(bus, function.name)
+    check = TableCheck(process, function)
+    table_reader = CommittedRows(bus, function.name)
     counts = [await bus.count_table_partitions(function.name, table) for table in check.encoded]
     for number in range(max(counts, default=0)):
         await check.check(table_reader, number)
@@ -243,7 +248,8 @@ class _KeyByCheck:
 
     async def _read_used_declarations(self) -> list[Declaration]:
         """Returns the stored declarations of the table partitions that have rows."""
-        name, used = self._function.name, []
+        name = self._function.name
+        used = []
         table_reader = CommittedRows(self._bus, name)
         for table in declarations.describe(self._function):
             for number in range(await self._bus.count_table_partitions(name, table)):
@@ -277,7 +283,8 @@ async def _has_declared_keys(
     if item.key == "ALL":
         return False
     cls = next(cls for cls in function.on if cls.__event__.type == item.type)
-    field, is_confirmed = function.key_by.get(cls), False
+    field = function.key_by.get(cls)
+    is_confirmed = False
     for record in map(binding.verify, await _read_last_records(process.require_bus(), ends)):
         if record.value is None or dict(record.headers).get("ce_type", item.type.encode()) != item.type.encode():
             continue
@@ -387,7 +394,8 @@ class TableCheck:
             return ""
         spec = next((spec for spec in self._function.windows if spec.name == table), None)
         start, end = (b"", rows.INDEX_START) if spec is None else windows.get_value_range(spec)
-        row_check, now_ms = row_types.RowCheck(stored, row_type), clocks.now_ms(self._process.clock)
+        row_check = row_types.RowCheck(stored, row_type)
+        now_ms = clocks.now_ms(self._process.clock)
         while page := await table_reader.scan_rows(table, number, start=start, end=end, limit=PAGE_ROWS):
             for key, data in rows.list_visible(page, now_ms):
                 try:

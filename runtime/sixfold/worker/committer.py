@@ -215,7 +215,9 @@ class Committer:
 
     async def _commit_round(self) -> None:
         """Commits `_sending`, and adapts the limit of uncommitted results to the time that this took."""
-        size_bytes, started_s, throttled_s = self.uncommitted_bytes, self.clock.monotonic(), self.consumer.throttled_s
+        size_bytes = self.uncommitted_bytes
+        started_s = self.clock.monotonic()
+        throttled_s = self.consumer.throttled_s
         if self.commits_separately:
             await self._commit_separately()
         while self._sending:
@@ -252,7 +254,8 @@ class Committer:
 
     def _select_next_batches(self) -> list[CommitBatch]:
         """Returns the next pending batches of results that fit in one commit; at least one."""
-        count, size = 1, self._sending[0].size_bytes
+        count = 1
+        size = self._sending[0].size_bytes
         for batch in islice(self._sending, 1, None):
             size += batch.size_bytes
             if size > self.settings.commit_bytes_max:
@@ -262,7 +265,8 @@ class Committer:
 
     async def _commit(self, pending: Sequence[CommitBatch]) -> None:
         """Commits batches of results together. Retries as the module's docstring describes."""
-        wait_count, fenced_count = 0, 0
+        wait_count = 0
+        fenced_count = 0
         if self._rejected:
             pending = [batch for batch in pending if not self._queue_behind_rejected(batch)]
         while batches := [batch for batch in pending if batch.owner.owned]:
@@ -368,7 +372,8 @@ class Committer:
 
         Records in `failures` are stored one by one. Returns whether any record was moved.
         """
-        names, has_moved = self.failures.names, False
+        names = self.failures.names
+        has_moved = False
         for batch in batches:
             failure_records = [output for output in batch.outputs if output.topic in names]
             if failure_records:

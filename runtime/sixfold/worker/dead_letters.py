@@ -299,7 +299,8 @@ class FailureTopics:
 
     async def _publish(self, record: NewRecord, limits: dict[str, int], publish: _Publish) -> str:
         """Publishes `record` and returns an empty string. If the record is too large, returns an error message."""
-        size, topic = validation.compute_size_bytes(record.key, record.value, record.headers), record.topic
+        size = validation.compute_size_bytes(record.key, record.value, record.headers)
+        topic = record.topic
         if size > limits.get(topic, size):
             return f"has {size:,} bytes, and topic {topic} allows {limits[topic]:,}"
         for _ in range(LIMIT_TRIES):
@@ -543,7 +544,8 @@ class DeadLetters:
             yield []
             return
         async with self._handled.open_writer():
-            marks, waiting = [], set[bytes]()
+            marks = []
+            waiting = set[bytes]()
             selected: dict[bytes, ListedDeadLetter] = {}  # a mirror may have copied a letter twice
             async for listed in self._read(0):
                 marks.append(listed.mark)

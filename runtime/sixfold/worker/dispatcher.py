@@ -295,7 +295,8 @@ class Dispatcher:
 
         It sleeps at most `timeout_s` between checks, so a call that starts meanwhile is not noticed too late.
         """
-        clock, timeout_s = self._process.clock, self._function.timeout_s
+        clock = self._process.clock
+        timeout_s = self._function.timeout_s
         while True:
             now = clock.monotonic()
             wait_s = timeout_s

@@ -224,7 +224,8 @@ def main() -> None:
     platform.end_with_parent(os.getppid(), signal.SIGKILL)
     channel = socket.socket(fileno=int(sys.argv[1]))
     channel.set_inheritable(False)
-    requests, replies = channel.makefile("rb"), channel.makefile("wb")
+    requests = channel.makefile("rb")
+    replies = channel.makefile("wb")
     handler = read_message(requests)
     try:
         function = import_function(handler)
@@ -339,7 +340,8 @@ class ChildProcess(asyncio.SubprocessProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Stores the transport and the process id. asyncio calls this when the child process has started."""
         self._transport = cast("asyncio.SubprocessTransport", transport)  # uvloop's class is not a subclass
-        self.pid, self.running = self._transport.get_pid(), True
+        self.pid = self._transport.get_pid()
+        self.running = True
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         if self._on_output is not None:

@@ -83,7 +83,8 @@ class ExpiryService:
                 )
             return
         if deletions and state.is_accepting:
-            partition, size_bytes = state.partitions[0], sum(map(compute_rows_bytes, deletions.values()))
+            partition = state.partitions[0]
+            size_bytes = sum(map(compute_rows_bytes, deletions.values()))
             partition.add_output([], deletions, size_bytes)
             self._committer.add(partition, size_bytes, records=0)
 

@@ -135,7 +135,8 @@ class Fetcher:
 
         Retries while the bus is unavailable. Other errors of the consumer's method `fetch` are raised.
         """
-        failures, has_more = 0, False
+        failures = 0
+        has_more = False
         log = structlog.get_logger().bind(function=self._function)
         while True:
             self._resume()
@@ -160,7 +161,8 @@ class Fetcher:
                     log.warning("bus unavailable; fetching will be retried", action="fetch.waiting", reason=str(error))
                 await self._clock.sleep(self._settings.compute_bus_delay_s(failures))
                 continue
-            self.started, self.is_bus_unavailable = True, False
+            self.started = True
+            self.is_bus_unavailable = False
             self.fetch_count += 1
             if failures:
                 log.info("bus available again", action="fetch.resumed", attempts=failures + 1)
@@ -168,7 +170,8 @@ class Fetcher:
 
     async def _fetch(self, wait_s: float) -> bool:
         """Fetches once. Returns whether the fetch was full, so that more records are probably waiting."""
-        limit, count = self._settings.fetch_records_max, 0
+        limit = self._settings.fetch_records_max
+        count = 0
         fetched = await self._consumer.fetch(records_max=limit, wait_s=wait_s)
         assignment = self._consumer.assignment()
         for tp, records in fetched.items():
@@ -185,7 +188,8 @@ class Fetcher:
                 self._on_fetched(partition, new_records)
         for tp, (start, end) in self._consumer.pop_deleted_ranges().items():
             self._counters.skips.add_deleted(*tp, start, end)
-        now_s, waiting = self._clock.monotonic(), False
+        now_s = self._clock.monotonic()
+        waiting = False
         if not fetched or now_s - self._polled_s >= POLL_INTERVAL_S:
             self._polled_s = now_s
             waiting = self.has_open_transaction = self._update_positions(assignment, now_s)

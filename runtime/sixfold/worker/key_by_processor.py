@@ -26,7 +26,8 @@ class KeyByProcessor(RecordProcessor):
         self, slot: WorkerSlot, item: QueuedRecord, effects: Effects, digest: int | None, now_s: float
     ) -> Results:
         assert isinstance(self._function, key_by.KeyByFunction)
-        target, record = self._function.target, effects.record
+        target = self._function.target
+        record = effects.record
         self._check_age(item.record)
         event = await resolver.decode_with_lookup(self._process, functools.partial(self._decode, record))
         if isinstance(event, SkipReason):

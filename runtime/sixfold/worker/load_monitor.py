@@ -26,7 +26,8 @@ async def report_load(process: Process, name: str, send: Callable[[Load], Awaita
     clock = process.clock
     running_functions = await process.resources.get(RunningFunctions)
     pauses = await process.resources.get(PauseReader)
-    last_progress, progressed_s = None, clock.monotonic()
+    last_progress = None
+    progressed_s = clock.monotonic()
     while True:
         busy_shares = []
         for _ in range(SAMPLES):
@@ -40,7 +41,8 @@ async def report_load(process: Process, name: str, send: Callable[[Load], Awaita
         offsets = worker.get_read_offsets()
         inputs = {tp: offset for tp, offset in offsets.items() if tp.topic != topics.TICKS.name}
         if (progress := (runner.counters.attempts, runner.counters.emitted, inputs)) != last_progress:
-            last_progress, progressed_s = progress, clock.monotonic()
+            last_progress = progress
+            progressed_s = clock.monotonic()
         delay_s, busy_partitions = worker.measure_demand()
         load = Load(
             partitions=frozenset(tp.partition for tp in offsets),
@@ -55,7 +57,8 @@ async def report_load(process: Process, name: str, send: Callable[[Load], Awaita
 
 def _describe_idle(process: Process, runner: FunctionRunner, pauses: PauseReader) -> Idle | None:
     """Returns None if the function must stay awake."""
-    function, worker = runner.function, runner.worker
+    function = runner.function
+    worker = runner.worker
     runner.update_gauges()
     if function.workers.min or worker is None or not worker.is_idle:
         return None

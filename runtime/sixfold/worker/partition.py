@@ -95,7 +95,8 @@ class OutputValidator:
                 )
 
     def _check_output(self, function: AnyFunction, output: NewRecord) -> int:
-        size, limit = record_bytes(output), self._limits.get(output.topic)
+        size = record_bytes(output)
+        limit = self._limits.get(output.topic)
         if limit is not None and size > limit:
             raise OutputTooLargeError(
                 f"{function.name} emitted a record of {size} bytes to {output.topic}, which allows {limit}; "

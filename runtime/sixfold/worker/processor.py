@@ -198,7 +198,8 @@ class Processor(abc.ABC):
     def _check_age(self, record: Record) -> None:
         """Raises ExpiredError if the record is older than the function's retry setting `age_max_s` allows."""
         if self._is_expired(record):
-            age_s, age_max_s = self._compute_age_s(record), self._function.retry.age_max_s
+            age_s = self._compute_age_s(record)
+            age_max_s = self._function.retry.age_max_s
             raise ExpiredError(f"the record is {age_s:.1f} s old, more than age_max_s={age_max_s:g}")
 
     def _is_expired(self, record: Record) -> bool:
@@ -220,7 +221,8 @@ class Processor(abc.ABC):
 
     def _wait_to_read_s(self, record: Record, error: errors.TemporaryError) -> float:
         """Logs, from time to time, why `record` cannot be decoded yet. Returns how long to wait."""
-        now_s, reason = self._monotonic(), retry.describe(error)
+        now_s = self._monotonic()
+        reason = retry.describe(error)
         if now_s >= self._next_log_s.get(reason, now_s):
             if len(self._next_log_s) >= LOGGED_REASONS_MAX:
                 self._next_log_s.clear()
@@ -267,7 +269,8 @@ class Processor(abc.ABC):
     def _record_breaker_result(self, error: BaseException | None, now_s: float) -> None:
         """Reports the result of a call to the circuit breaker."""
         if self._circuit is not None and self._circuit.record_result(error, now_s):
-            state, until_s = self._circuit.state, self._circuit.until_s
+            state = self._circuit.state
+            until_s = self._circuit.until_s
             self._counters.breaker_openings += state is BreakerState.OPEN
             self._log.warning(
                 "circuit breaker changed its state",
@@ -323,7 +326,8 @@ class Processor(abc.ABC):
     def _apply_decision(
         self, decision: retry.Decision, item: queues.QueuedRecord, attempt: int, error: BaseException, now_s: float
     ) -> retry.RetryAt | None:
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         if isinstance(decision, retry.Drop):
             partition.leave_out(record)  # the partition is being released or was revoked
             return None
@@ -373,7 +377,8 @@ class Processor(abc.ABC):
 
         A record that is too large for a timer goes to the dead-letter topic instead.
         """
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         original = self._get_original(record)
         now_ms = clocks.now_ms(self._process.clock)
         retried = self._unwrap_retry(record)._replace(attempt=attempt)
@@ -402,7 +407,8 @@ class Processor(abc.ABC):
 
     def _dead_letter_exhausted(self, item: queues.QueuedRecord, attempt: int) -> None:
         """Sends a record to the dead-letter topic without calling the handler, because it has no attempts left."""
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         attempts_max = self._function.retry.attempts_max
         if record.offset in partition.suspects:
             reason = f"attempt {attempt} of {attempts_max} ended the process"
@@ -414,7 +420,8 @@ class Processor(abc.ABC):
         self._send_to_dead_letters(item, attempt, error, reason)
 
     def _send_to_dead_letters(self, item: queues.QueuedRecord, attempt: int, error: BaseException, reason: str) -> None:
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         original, _, redrives = self._unwrap_retry(record)
         outputs = [
             dead_letters.to_dead_letter(self._function, original, attempt, error, redrives, settings=self._settings)

@@ -29,7 +29,8 @@ LIST_CHARS_MAX = 600
 def check_parts(function: AnyFunction, partition: TopicPartition, metadata: str) -> None:
     """Raises DeclarationError if the metadata of an offset has a part that this version does not know."""
     if part := offset_metadata.find_unknown_part(metadata):
-        name, tables = function.name, " --tables keep" if function.tables else ""
+        name = function.name
+        tables = " --tables keep" if function.tables else ""
         raise errors.DeclarationError(
             f"{name}: the offset of {partition.topic}:{partition.partition} has the unknown part {part!r}, so it is "
             "unknown which events are handled. If a newer version of Sixfold has committed it, run that version. "

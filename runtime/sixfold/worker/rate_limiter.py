@@ -213,7 +213,8 @@ class RateLimiter:
         if claims and claims[0].position < end - 1:
             claims = await self._read_claims(consumer, partition, max(first, claims[0].position), end)
         await consumer.seek(partition, end)
-        self._position, self._read_s = end, self._clock.monotonic()
+        self._position = end
+        self._read_s = self._clock.monotonic()
         self._schedule = Schedule(self._interval_s, self._read_s)
         if claims:
             self._schedule.restore(claims, self._read_s, self._clock.boot_time())
@@ -280,7 +281,8 @@ class RateLimiter:
 
     def _choose_claim_time_s(self, count: int, now_s: float) -> float:
         """Returns when to claim `count` permits. The time is random, so that each worker has the same chance."""
-        next_s, share = self._schedule.next_s, self._rng.uniform(0.5, 1.0)
+        next_s = self._schedule.next_s
+        share = self._rng.uniform(0.5, 1.0)
         every_s = max(CHECKPOINT_S, self._interval_s / 100)
         checkpoint_s = self._read_s + every_s * share
         if next_s - max(checkpoint_s, now_s) > CHECKPOINT_S:

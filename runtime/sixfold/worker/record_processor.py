@@ -35,7 +35,8 @@ class RecordProcessor(Processor):
         may_continue = True
         while may_continue and queue.items and records_left and now_s < deadline_s:
             item = queue.items[0]
-            record, partition = item.record, item.partition
+            record = item.record
+            partition = item.partition
             if record.offset in partition.suspects and not exclusive:
                 return  # it may have crashed the previous process, so it must run alone
             queue.items.popleft()
@@ -58,7 +59,8 @@ class RecordProcessor(Processor):
         self, slot: WorkerSlot, queue: RecordQueue, item: QueuedRecord, attempt: int, now_s: float
     ) -> bool:
         """Makes one attempt to handle a record. Returns whether the next record of `queue` may follow immediately."""
-        record, partition = item.record, item.partition
+        record = item.record
+        partition = item.partition
         if record.offset > partition.highest:
             partition.highest = record.offset
         effects = Effects(self._function, record, self._process, partition.tables, attempt)

@@ -142,7 +142,8 @@ class CircuitBreaker:
     def may_call(self, now_s: float) -> bool:
         """Returns whether the circuit breaker lets a call start now. While half-open, it allows only one trial call."""
         if self.state is BreakerState.OPEN and now_s >= self.until_s:
-            self.state, self._is_trial_running = BreakerState.HALF_OPEN, False
+            self.state = BreakerState.HALF_OPEN
+            self._is_trial_running = False
         if self.state is BreakerState.HALF_OPEN and not self._is_trial_running:
             self._is_trial_running = True
             return True
@@ -180,7 +181,8 @@ class CircuitBreaker:
         return False
 
     def _open(self, now_s: float) -> None:
-        self.state, self.until_s = BreakerState.OPEN, now_s + self._backoff.next_delay_s()
+        self.state = BreakerState.OPEN
+        self.until_s = now_s + self._backoff.next_delay_s()
         self._failures = 0
 
 

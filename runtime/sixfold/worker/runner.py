@@ -171,7 +171,8 @@ class LoopMonitor:
 
     def _watch(self) -> None:
         clock = clocks.SystemClock()
-        pinged_s, armed_s = clock.monotonic(), -INTERPRETER_TIMEOUT_S
+        pinged_s = clock.monotonic()
+        armed_s = -INTERPRETER_TIMEOUT_S
         self._loop_responded.set()
         while not self._stopped.wait(POLL_INTERVAL_S):
             now = clock.monotonic()
@@ -200,7 +201,8 @@ class LoopMonitor:
             # Handlers are tasks of the same event loop. The call whose time limit ends first is held responsible.
             blocking = [min(calls, key=lambda call: call[0] + (call[2].timeout_s or call[1].function.timeout_s))]
         for started_s, run, slot in blocking:
-            function, since_s = run.function, now_s - started_s
+            function = run.function
+            since_s = now_s - started_s
             timeout_s = slot.timeout_s or function.timeout_s
             in_flight = [] if run.journal is None or slot.timeout_s else run.journal.read_in_flight(slot.number)
             log = structlog.get_logger().bind(
@@ -312,7 +314,8 @@ class Reporter:
             priority=self._settings.placement.priority,
         )
         await self._publisher.publish(event)
-        self.last, self._last_s = event, now
+        self.last = event
+        self._last_s = now
 
 
 RESTART_DELAY_S = 1.0
@@ -400,7 +403,8 @@ async def create_topics(
     Existing topics are not changed, and changelogs are created at their first use. Raises BusRejectedError if this user
     may not see a topic that a function uses, or may not create a missing one.
     """
-    functions, settings = key_by.expand(functions), {spec.name: spec for spec in declared}
+    functions = key_by.expand(functions)
+    settings = {spec.name: spec for spec in declared}
     names = topics.list_topic_names(use for function in functions for use in topics.list_uses(function))
     await bus.count_partitions(names)  # `topics` would take a topic that this user may not see for a missing one
     existing = await bus.topics([cls.__event__.topic for cls in events]) if events else {}
@@ -510,20 +514,24 @@ class FunctionRunner:
 
         Also ends after a DeclarationError, for example if the handler emits an event type that it did not declare.
         """
-        process, function = self._process, self.function
+        process = self._process
+        function = self.function
         if process.replace is None or not self._has_journal:
             await self._run(stopping)
             return
         directory = process.data_dir / journal.DIRECTORY
-        name, version = process.member or process.name, self._settings.version
+        name = process.member or process.name
+        version = self._settings.version
         with Journal(directory, name, function.name, function.concurrency, version) as self.journal:
             await self._run(stopping)
 
     async def _run(self, stopping: asyncio.Event) -> None:
         log = structlog.get_logger().bind(function=self.function.name)
-        clock, crashes = self._process.clock, 0
+        clock = self._process.clock
+        crashes = 0
         while not stopping.is_set():
-            started_s, self.worker = clock.monotonic(), None
+            started_s = clock.monotonic()
+            self.worker = None
             try:
                 await self.fix_start()
                 topics = await self._wait_for_sources(stopping)
@@ -547,7 +555,8 @@ class FunctionRunner:
                 self.started.set()
                 await self._run_worker(self.worker, stopping)
             except (errors.DeclarationError, FatalBusError) as bug:
-                self.bug, self.counters.halted = bug, str(bug)
+                self.bug = bug
+                self.counters.halted = str(bug)
                 log.error(
                     "function stopped; fix the cause and restart",
                     action="halt",
@@ -561,7 +570,8 @@ class FunctionRunner:
                 wait_s = Backoff(self._restart_s, RESTART_DELAY_MAX_S).compute_delay_s(crashes)
                 self.counters.restarts += 1
                 if isinstance(error, BusRejectedError):  # an administrator may add an ACL, so it is retried
-                    self.counters.halted, self._rejected_worker = f"{_REJECTED}: {error}", self.worker
+                    self.counters.halted = f"{_REJECTED}: {error}"
+                    self._rejected_worker = self.worker
                 unexpected = not isinstance(error, BusError)
                 if isinstance(error, StuckError):
                     log.error(
@@ -590,7 +600,8 @@ class FunctionRunner:
 
     async def _run_worker(self, worker: Worker, stopping: asyncio.Event) -> None:
         """Runs `worker`. Returns normally if it has joined its group during a pause or a rewind."""
-        name, pauses = self.function.name, await self._process.resources.get(PauseReader)
+        name = self.function.name
+        pauses = await self._process.resources.get(PauseReader)
         try:
             await run_with_watchdog(worker, stopping, self._bus_clock, self._settings)
         except PausedError:
@@ -601,7 +612,8 @@ class FunctionRunner:
 
     async def _wait_while_paused(self, stopping: asyncio.Event) -> bool:
         """Waits until the function is not paused, or `stopping` is set. Returns whether it was paused."""
-        name, counters = self.function.name, self.counters
+        name = self.function.name
+        counters = self.counters
         pauses = await self._process.resources.get(PauseReader)
         if not await pauses.is_paused(name):
             self.pause_version = pauses.get_version(name)
@@ -609,7 +621,10 @@ class FunctionRunner:
         log = structlog.get_logger().bind(function=name)
         log.warning("the function is paused until `sixfold resume`", action="paused")
         self.has_waited = True
-        counters.running, counters.retrying, counters.waiting_for, counters.standby_lag = 0, 0, "", None
+        counters.running = 0
+        counters.retrying = 0
+        counters.waiting_for = ""
+        counters.standby_lag = None
         counters.rate_limited = 0
         while True:
             delay_s = clocks.compute_tick_delay_s(self._bus_clock.monotonic(), self._settings.topics_s)

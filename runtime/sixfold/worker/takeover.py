@@ -90,7 +90,8 @@ class Takeover:
 
     async def read_states(self, partitions: Collection[TopicPartition]) -> dict[int, StoredState]:
         """Checks the tables, and returns what is stored for each partition number. Omits numbers that were revoked."""
-        function, states = self._function, {}
+        function = self._function
+        states = {}
         has_floor = bool(function.tables) and self._process.topology.forwards_origin(function.name)
         texts = [await self._consumer.metadata(partition) for partition in partitions]
         has_frontier = function.ordering == "time" or any(map(_has_time_order, texts))
@@ -120,7 +121,8 @@ class Takeover:
         self, bases: Mapping[TopicPartition, int], states: Mapping[int, StoredState]
     ) -> dict[TopicPartition, str]:
         """Returns the metadata of the offsets `bases`, in a form that the function's ordering reads."""
-        function, texts = self._function, {}
+        function = self._function
+        texts = {}
         for partition, base in bases.items():
             metadata = await self._consumer.metadata(partition)
             progress.check_parts(function, partition, metadata)

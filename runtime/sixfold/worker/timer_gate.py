@@ -36,13 +36,15 @@ class TimerGate:
         now_ms = clocks.now_ms(self._clock)
         if due_ms <= self._mark_ms <= now_ms:  # the clock may have been set back
             return self._mark_ms
-        self._started_s, self._log_after_s = self._bus_clock.monotonic(), WAITING_REPORT_S
+        self._started_s = self._bus_clock.monotonic()
+        self._log_after_s = WAITING_REPORT_S
         try:
             await self._monitor.wait_for(now_ms)
             if self.waiting_for:
                 self._log.info("timers fire again", action="timers.resumed")
         finally:
-            self.is_closed, self.waiting_for = False, ""
+            self.is_closed = False
+            self.waiting_for = ""
         self._mark_ms = now_ms
         return now_ms
 

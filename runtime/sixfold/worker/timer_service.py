@@ -106,7 +106,8 @@ class TimerService:
         """Publishes due timers until cancelled."""
         while True:
             self._changed.clear()
-            self._is_stepping, has_work = True, False
+            self._is_stepping = True
+            has_work = False
             for state in self._list_states():
                 try:
                     has_work |= await self._step(state)
@@ -226,7 +227,8 @@ class TimerService:
 
         `corrections` is part of the event's id. Otherwise a tick whose time comes twice would be skipped as a duplicate.
         """
-        name, topic = self._function.name, topics.TICKS.name
+        name = self._function.name
+        topic = topics.TICKS.name
         try:
             due_ms = every.compute_next_ms(after_ms)
         except schedule.ScheduleError as error:

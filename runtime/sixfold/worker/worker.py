@@ -482,7 +482,8 @@ class Worker:
 
     def take_snapshot(self) -> ProgressSnapshot:
         """Returns a snapshot of the worker's progress, from which the watchdog decides whether the worker is stuck."""
-        counters, partitions = self.counters, self._fetcher.partitions.values()
+        counters = self.counters
+        partitions = self._fetcher.partitions.values()
         return ProgressSnapshot(
             joined=self._opened,
             fetches=self._fetcher.fetch_count + self._takeover.checked_pages,
@@ -752,7 +753,8 @@ class Worker:
 
         The commit also gets the time that the handlers have not used, unless the bus is known to be unavailable.
         """
-        draining, deadlines = list(partitions), DrainTimeouts.from_handler_timeout(within_s)
+        draining = list(partitions)
+        deadlines = DrainTimeouts.from_handler_timeout(within_s)
         end_s = self._bus_clock.monotonic() + sum(deadlines)
         for partition in draining:
             self._dispatcher.begin_revoke(partition)

@@ -85,7 +85,8 @@ class Attempt:
         if self.step is None:
             problem = f"steps= has no step {self.task.name!r}; add it again, or give the renamed step name="
             return AttemptResult("unrunnable", failure=Failure("DeclarationError", problem))
-        slot, process = self.slot, self._parts.process
+        slot = self.slot
+        process = self._parts.process
         leftovers = await process.resources.get(LeftoverThreads)
         slot.started_s = process.clock.monotonic()
         self.deadline_s = slot.started_s + self.step.timeout_s
@@ -101,7 +102,8 @@ class Attempt:
                 await self._wait_for_timed_out_thread()
             return self._describe(error)
         finally:
-            slot.started_s, self.deadline_s = None, math.inf
+            slot.started_s = None
+            self.deadline_s = math.inf
             if slot.thread is not None and not slot.thread.done():
                 leftovers.add(self.task.history_id, slot.thread)
                 self._create_context().log.error(
@@ -112,7 +114,8 @@ class Attempt:
 
     async def _call(self, step: AnyStep, submit: handler_call.Submit) -> Any:
         """Calls the handler inside its hooks, as `handler_call.call_handler` does for a function."""
-        function, ctx = self._parts.function, self._create_context()
+        function = self._parts.function
+        ctx = self._create_context()
         arguments = step.build_arguments(self.task.argument)
         argument = arguments[0] if arguments else None
         call = functools.partial(step.handler, *arguments, *[ctx] * step.takes_context)
@@ -151,7 +154,8 @@ class Attempt:
 
     def _complete(self, step: AnyStep, result: object) -> AttemptResult:
         """The step has had its effect. So it has completed, even if its result is wrong or cannot be stored."""
-        data, description = b"", f"the result of the step {step.name}"
+        data = b""
+        description = f"the result of the step {step.name}"
         try:
             data = encode_any_value(step.result_codec, result, description)
             step.result_codec.decode(data, description)
@@ -172,7 +176,8 @@ class Attempt:
 
     async def _wait_for_timed_out_thread(self) -> None:
         """Replaces the process if it can, because a thread cannot be cancelled. Otherwise, the step's end waits."""
-        thread, replace = self.slot.thread, self._parts.process.replace
+        thread = self.slot.thread
+        replace = self._parts.process.replace
         if thread is None or thread.done():
             return
         consequence = "its run waits for it" if replace is None else "the process will be replaced"

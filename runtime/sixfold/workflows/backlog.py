@@ -42,7 +42,8 @@ class SignalBacklog:
 
     async def pop_first(self) -> Entry | None:
         """Removes and returns the first signal; None if all have expired."""
-        backlog, signal = self._range, None
+        backlog = self._range
+        signal = None
         while signal is None and not backlog.is_empty:
             key = store.format_backlog_key(self._token, backlog.start)
             backlog.start += 1

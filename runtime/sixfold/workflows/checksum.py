@@ -19,7 +19,8 @@ from sixfold_events import is_event_class, models
 from sixfold_events.event import get_encrypted_fields
 
 _SCALARS = frozenset({type(None), bool, str, bytes})
-_REQUIRED, _VOLATILE = object(), object()
+_REQUIRED = object()
+_VOLATILE = object()
 _DISTINCTIVE_CHARS_MIN = 8
 _encode = msgspec.msgpack.Encoder(enc_hook=str).encode
 
@@ -101,7 +102,8 @@ class _Normalizer:
         cls: Any = type(value)
         fields = {}
         for name, default in _list_compared_fields(cls):
-            element, field_path = getattr(value, name), f"{path}.{name}".removeprefix(".")
+            element = getattr(value, name)
+            field_path = f"{path}.{name}".removeprefix(".")
             normalized = self.normalize(element, field_path, position)
             if default is not _VOLATILE and element != default:
                 fields[name] = normalized

@@ -31,7 +31,8 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 TIMEOUT_S = 30.0
-_POLL_S_MIN, _POLL_S_MAX = 0.005, 1.0
+_POLL_S_MIN = 0.005
+_POLL_S_MAX = 1.0
 """Intervals at which a handle checks whether a worker has handled its messages."""
 _WATCH_S_MAX = 0.25
 """Longest interval at which a handle looks for a reply or a state."""
@@ -209,7 +210,8 @@ async def resume_failed_runs(
         raise errors.UsageError("the end of the period is not after its start; exchange them")
     async for info in client.reader.iter_runs():
         if info.status == "failed" and info.ended_ms >= since_ms and (until_ms is None or info.ended_ms < until_ms):
-            run, problem = RunControl(client, info.id), ""
+            run = RunControl(client, info.id)
+            problem = ""
             try:
                 if not await run.resume():
                     continue  # somebody else was faster
@@ -362,7 +364,8 @@ class RunControl:
 
     async def _read_after_sent(self, info: RunInfo | None = None) -> RunInfo:
         """Reads the run once its worker has handled the sent messages. `info` is a reading that the caller just made."""
-        last, delay_s = self.sent.last, _POLL_S_MIN
+        last = self.sent.last
+        delay_s = _POLL_S_MIN
         info = info or await self._client.reader.read_info(self.id)
         while last is not None and (info is None or info.offset < last.offset):
             is_handled = await self._client.is_handled(last)  # an ignored message does not change the run
@@ -454,7 +457,8 @@ class RunHandle(RunControl, Generic[R]):
         ends without a reply. That error, RunStuckError and RunTimeoutError leave the signal with the run, which
         may still receive it, so do not send it again blindly.
         """
-        codec, reader = stored_values.get_codec(reply_type), self._client.reader
+        codec = stored_values.get_codec(reply_type)
+        reader = self._client.reader
         offset = (await self._send_signal(event, is_request=True)).offset
         info: RunInfo | None = None
         async with self._limit_wait(timeout_s, lambda: info, "has not replied to the signal"):
@@ -541,7 +545,8 @@ class RunHandle(RunControl, Generic[R]):
 
     async def _wait_for_reported_result(self, within_s: float) -> bytes | None:
         """Returns the result of the run that this handle has started, if the status topic has it in time."""
-        subscription, start = self._subscription, self.sent.start
+        subscription = self._subscription
+        start = self.sent.start
         if subscription is None or start is None:
             return None
         with contextlib.suppress(TimeoutError):

@@ -169,7 +169,8 @@ class Workflow(Generic[E, R]):
 
     def create_start_event(self, run_id: str) -> Event:
         """Returns the event with which a signal of `signal_with_start` starts a run."""
-        fields, id_field = value_types.index_fields(self.on), self.by[self.on]
+        fields = value_types.index_fields(self.on)
+        id_field = self.by[self.on]
         values = {name: field.info.get_default() for name, field in fields.items() if field.info.get_default}
         (id_type,) = fields[id_field].types.classes
         values[id_field] = id_type(run_id)
@@ -536,7 +537,8 @@ def _find_list_problem(declared: AnyWorkflow) -> str:
 def _find_signal_with_start_problem(declared: AnyWorkflow) -> str:
     if not declared.signal_with_start:
         return ""
-    fields, id_field = value_types.index_fields(declared.on), declared.by[declared.on]
+    fields = value_types.index_fields(declared.on)
+    id_field = declared.by[declared.on]
     for name, declared_field in fields.items():
         if name != id_field and declared_field.info.get_default is None:
             return f"creates a {declared.on.__name__} from the run's id alone; give its field {name} a default"

@@ -126,7 +126,8 @@ class Execution:
         except BaseException:
             self.close()
             raise
-        entry.commands, entry.received = commands, tuple(self._operations.received)
+        entry.commands = commands
+        entry.received = tuple(self._operations.received)
         entry.new_defaults = self._new_defaults.get(entry.number, ())
         entry.has_replied = bool(self._operations.replies)
         if (new_checksum := self._operations.compute_random_checksum()) != random_checksum:
@@ -187,7 +188,9 @@ class Execution:
                 "code outside the run has woken its body; do not share events, locks or queues between runs"
             )
         self._run.history_length += 1
-        self._operations.received, self._operations.replies, self._unfinished_steps = [], {}, []
+        self._operations.received = []
+        self._operations.replies = {}
+        self._unfinished_steps = []
         self._loop.now_ms = max(self._loop.now_ms, entry.time_ms)
         self._deliver(entry)
         try:
@@ -387,7 +390,8 @@ class Execution:
     def _changed_code_error(
         self, position: int, entry: Entry, recorded: Command | None, issued: Command | None
     ) -> ChangedCodeError:
-        before, now = _describe_command(recorded), _describe_command(issued)
+        before = _describe_command(recorded)
+        now = _describe_command(issued)
         if recorded and issued and before == now:
             now += " with another value" if recorded.number == issued.number else " at another position"
         return ChangedCodeError(

@@ -108,7 +108,8 @@ class _GroupErrors(list[BaseException]):
     """The errors of a task group, which reads them once, when it raises them. That cancels its task again if needed."""
 
     def __init__(self, task: Task) -> None:
-        self._task, self._cancellations = task, task.cancellations
+        self._task = task
+        self._cancellations = task.cancellations
 
     def __iter__(self) -> Iterator[BaseException]:
         if self._task.cancellations > self._cancellations and self._task.cancelling():

@@ -31,7 +31,8 @@ class PendingEntries:
         """Removes and returns the next entry that the run can take. Raises the errors of `load_execution`."""
         if self.first:
             return self.first.popleft()
-        head, stored = self._head, None
+        head = self._head
+        stored = None
         if head.pending_start >= head.held_after and (head.held_queues or not head.backlog.is_empty):
             stored = await self._pop_signal(await load_execution())
         if (stored := stored or await self._pop_stored()) is not None:

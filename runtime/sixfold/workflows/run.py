@@ -80,7 +80,8 @@ class Run:
         if argument is _NO_ARGUMENT or (argument is None and not declared.takes_argument):
             if declared.needs_argument:
                 self._loop.fail(f"the step {declared.name} takes an argument, but got none; pass it, or add a default")
-            argument, data = None, b""
+            argument = None
+            data = b""
         elif declared.takes_argument:
             description = f"the argument of the step {declared.name}"
             data = self._call_or_fail(encode_value, declared.argument_codec, argument, description)

@@ -41,7 +41,9 @@ PROBATION_MS = 5_000
 """So a suspect delays other steps by at most twice this time. A longer one would find more steps that kill slowly."""
 _ROUND_ATTEMPTS_MAX = 50
 """Attempts that one commit takes from a queue. Each has up to 500 kB."""
-CHECKED_RUNS_MAX, CHECKED_ENTRIES_MAX, _SCANNED_RUNS_MAX = 100, 5_000, 2_000
+CHECKED_RUNS_MAX = 100
+CHECKED_ENTRIES_MAX = 5_000
+_SCANNED_RUNS_MAX = 2_000
 """Limits of the check of open runs at the start, for each partition. `sixfold runs check` has none."""
 
 
@@ -297,7 +299,8 @@ class Scheduler:
             for run_id in await _select_runs_to_check(rows):
                 self.send(state, self._message_class(run_id=run_id, kind="resume", is_automatic=True))
             self._shared.checked_partitions.add((self._workflow.name, state.number))
-        queue.is_recovered, queue.stuck_runs = True, stuck_runs
+        queue.is_recovered = True
+        queue.stuck_runs = stuck_runs
 
     def _find_on_probation(self) -> Attempt | None:
         attempts = self._attempts if self._shared.reserved_by is self else ()
@@ -305,7 +308,8 @@ class Scheduler:
 
     async def _end_probation(self, attempt: Attempt) -> None:
         attempt.task.is_on_probation = False
-        rows, key = self._open_table(attempt.state), store.RUNNING + attempt.task.path
+        rows = self._open_table(attempt.state)
+        key = store.RUNNING + attempt.task.path
         data = await rows.get(key)
         if data is not None and attempt.state in self.queues:
             task = store.decode_task(data)  # it may have been cancelled
@@ -338,7 +342,8 @@ class Scheduler:
 
     async def _dequeue(self, state: PartitionState) -> bool:
         """Records attempts for the first due steps. Returns True if a suspect must wait for its probation."""
-        rows, now_ms = self._open_table(state), clocks.now_ms(self._clock)
+        rows = self._open_table(state)
+        now_ms = clocks.now_ms(self._clock)
         count = min(self._workflow.concurrency - len(self._attempts), _ROUND_ATTEMPTS_MAX)
         keys = [key for key, _ in await rows.scan(store.QUEUE, limit=count + 1)]
         entries = [store.parse_queue_key(key) for key in keys]
@@ -415,7 +420,8 @@ class Scheduler:
         """Writes `message` into the inbox with the next commit."""
         if state not in self.queues:
             return
-        name, time_us = self._workflow.name, clocks.next_time_us(self._clock)
+        name = self._workflow.name
+        time_us = clocks.next_time_us(self._clock)
         attributes = cloudevents.Attributes(
             id=cloudevents.derive_event_id(name, f"{message.run_id}\0{message.number}\0{message.starts}", time_us),
             type=message.__event__.type,
@@ -435,7 +441,8 @@ class Scheduler:
         """Sleeps at most for the shortest time limit, so that a call that starts meanwhile is not noticed too late."""
         shortest_s = min((step.timeout_s for step in self._workflow.steps.values()), default=3600.0)
         while True:
-            now_s, wait_s = self._clock.monotonic(), shortest_s
+            now_s = self._clock.monotonic()
+            wait_s = shortest_s
             for attempt in self._attempts:
                 if attempt.deadline_s > now_s:
                     wait_s = min(wait_s, attempt.deadline_s - now_s)

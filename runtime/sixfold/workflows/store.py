@@ -36,7 +36,11 @@ from sixfold.workflows.inbox import INBOX_SUFFIX, STATUS_SUFFIX, Parent
 from sixfold_events import cloudevents
 
 TABLE = "sixfold-runs"
-RUN, STUCK, RUNNING, WAITING, QUEUE = "run/", "stuck/", "running/", "waiting/", "queue/"
+RUN = "run/"
+STUCK = "stuck/"
+RUNNING = "running/"
+WAITING = "waiting/"
+QUEUE = "queue/"
 WAITING_COMMANDS_MAX = 100
 """Open commands that `RunInfo.waiting` lists."""
 BACKLOG_SIGNALS_MAX = 1_000
@@ -286,7 +290,9 @@ def parse_queue_key(key: str) -> QueueEntry:
 
 def put_running(rows: Table[bytes], task: Task, *, now_ms: int, process: int) -> None:
     """Records the next start of a step."""
-    task.starts, task.time_ms, task.process = task.starts + 1, now_ms, process
+    task.starts = task.starts + 1
+    task.time_ms = now_ms
+    task.process = process
     task.is_on_probation = task.is_suspect
     rows.put(RUNNING + task.path, encode(task))
 

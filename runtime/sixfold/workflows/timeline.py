@@ -76,7 +76,8 @@ def build_spans(run: StoredRun) -> list[Span]:
     _add_held([] if info.has_ended else run.held_entries, spans, open_spans)
     if info.has_ended:
         for span in open_spans.values():  # after a termination
-            span.status, span.end_ms = "abandoned", info.ended_ms
+            span.status = "abandoned"
+            span.end_ms = info.ended_ms
         error = "; ".join(filter(None, (str(info.failure or ""), _format_unfinished_steps(run.entries))))
         spans.append(Span("end", "", info.status, info.ended_ms, info.ended_ms, error=error, data=info.result))
     elif info.status == "running":
@@ -108,7 +109,9 @@ def _update_span(span: Span, entry: Entry) -> None:
     if span.kind == "step" and entry.started_ms:
         span.attempts.append(Attempt(entry.attempt, entry.started_ms, end_ms, span.error))
     if entry.kind != "retry":
-        span.status, span.end_ms, span.data = _ENDINGS[entry.kind], end_ms, entry.data
+        span.status = _ENDINGS[entry.kind]
+        span.end_ms = end_ms
+        span.data = entry.data
     elif span.status == "running":
         span.status = "retrying"
 
@@ -124,7 +127,8 @@ def _apply_command(command: Command, time_ms: int, spans: list[Span], open_spans
             spans.append(Span("emit", command.name, "emitted", time_ms, time_ms))
         case "cancel_timer" if command.number in open_spans:
             span = open_spans.pop(command.number)
-            span.status, span.end_ms = "cancelled", time_ms
+            span.status = "cancelled"
+            span.end_ms = time_ms
         case "cancel_step" | "cancel_child" if command.number in open_spans:
             open_spans[command.number].status = "cancelling"
 

@@ -38,7 +38,8 @@ REPLY_S = 86400
 """How long a client can read the value of `run.reply`."""
 TAIL_BYTES_MAX = 2_000
 """Size of the entries in a run's main row, above which they move to a page."""
-ROWS_MAX, BYTES_MAX = 500, 4_000_000
+ROWS_MAX = 500
+BYTES_MAX = 4_000_000
 """The entries or rows of one transition. A message of the kind `continue` takes care of the rest."""
 
 _ENTRY_KINDS: dict[str, EntryKind] = {"completed": "result", "cancelled": "cancelled"}
@@ -101,7 +102,8 @@ class Transition:
         data = await self._rows.get(store.RUN + self._message.run_id)
         self._head = self._create_head() if data is None else store.decode_head(data)
         self._pending = PendingEntries(self._head, self._rows, self._now_ms)
-        old_status, old_failure = self._head.info.status, self._head.info.failure
+        old_status = self._head.info.status
+        old_failure = self._head.info.failure
         if not await self._accept():
             return
         if not self._head.has_started:
@@ -122,7 +124,8 @@ class Transition:
             self._rows.delete(store.STUCK + info.id)
         self.stuck_change = (info.status == "stuck") - (old_status == "stuck")
         self.has_failed = info.status == "failed" and old_status != "failed"
-        info.updated_ms, info.offset = self._now_ms, self._effects.record.offset
+        info.updated_ms = self._now_ms
+        info.offset = self._effects.record.offset
         if info.has_ended:
             await self._collect_signals()
         await (self._save_ended() if info.has_ended else self._save_open())
@@ -137,7 +140,8 @@ class Transition:
 
     def _is_asleep(self) -> bool:
         """Whether the run waits only for far timers."""
-        waiting, near_until_ms = self._head.info.waiting, self._now_ms + NEAR_MS
+        waiting = self._head.info.waiting
+        near_until_ms = self._now_ms + NEAR_MS
         return not waiting.signals and all(
             command.kind == "timer" and command.due_ms > near_until_ms for command in waiting.commands
         )
@@ -146,7 +150,8 @@ class Transition:
 
     async def _accept(self) -> bool:
         """Returns False if the message does not change the run."""
-        message, info = self._message, self._head.info
+        message = self._message
+        info = self._head.info
         match message.kind:
             case "start":
                 return self._accept_start()
@@ -167,12 +172,14 @@ class Transition:
         return True
 
     async def _accept_in_open_run(self) -> None:
-        message, is_stuck = self._message, self._head.info.status == "stuck"
+        message = self._message
+        is_stuck = self._head.info.status == "stuck"
         match message.kind:
             case "timer":
                 self._add(Entry("timer", self._now_ms, message.number), message.history_id)
             case "child":
-                kind, failure = _ENTRY_KINDS.get(message.ending, "error"), inbox.decode_failure(message.failure)
+                kind = _ENTRY_KINDS.get(message.ending, "error")
+                failure = inbox.decode_failure(message.failure)
                 entry = Entry(kind, self._now_ms, message.number, message.name, message.data, failure)
                 self._add_published(entry, message.history_id)
             case "cancel":
@@ -187,10 +194,8 @@ class Transition:
     def _accept_after_end(self) -> bool:
         info = self._head.info
         if self._message.kind == "terminate" and info.status == "failed":
-            info.status, info.ended_ms = (
-                "cancelled",
-                self._now_ms,
-            )  # so nobody resumes it, and `signal_with_start` can use its id
+            info.status = "cancelled"
+            info.ended_ms = self._now_ms  # so nobody resumes it, and `signal_with_start` can use its id
             return True
         return self._message.kind == "continue"
 
@@ -203,7 +208,9 @@ class Transition:
         return Head(token, RunInfo(id=self._message.run_id, status="running"))
 
     def _accept_start(self) -> bool:
-        message, head, info = self._message, self._head, self._head.info
+        message = self._message
+        head = self._head
+        info = self._head.info
         if head.has_started:
             if message.parent not in (None, info.parent):
                 problem = f"{self._workflow.name} already has a run {info.id!r}; give the child another id"
@@ -217,8 +224,10 @@ class Transition:
         return True
 
     def _begin(self, start: Entry) -> None:
-        info, effects = self._head.info, self._effects
-        info.started_ms, info.start_offset = self._now_ms, effects.record.offset
+        info = self._head.info
+        effects = self._effects
+        info.started_ms = self._now_ms
+        info.start_offset = effects.record.offset
         info.correlation_id = effects.attributes.correlation_id or effects.event_id
         if not self._head.backlog.is_empty:
             self._ctx.unschedule(self._format_expiry_timer_name())
@@ -230,7 +239,8 @@ class Transition:
         return Entry("start", self._now_ms, name=event.__event__.type, data=self._workflow.encode_event(event))
 
     async def _accept_signal(self) -> bool:
-        message, info = self._message, self._head.info
+        message = self._message
+        info = self._head.info
         key = store.format_signal_key(message.run_id, self._effects.event_id)
         if await self._rows.get(key) is not None:
             return False
@@ -246,7 +256,8 @@ class Transition:
 
     async def _accept_resume(self) -> bool:
         """A parent that sends it waits for the run's end again. So it gets a report if the run cannot continue."""
-        message, info = self._message, self._head.info
+        message = self._message
+        info = self._head.info
         if message.parent not in (None, info.parent):
             self._reject_resume("it has expired, or its id belongs to another run")
             return False
@@ -296,7 +307,8 @@ class Transition:
             )
 
     def _create_event_entry(self, kind: EntryKind) -> Entry:
-        message, effects = self._message, self._effects
+        message = self._message
+        effects = self._effects
         original_id = effects.attributes.causation_id if message.source_ms else ""
         event_id = (original_id or effects.event_id)[: store.EVENT_ID_CHARS_MAX]
         return Entry(kind, self._now_ms, name=message.name, data=message.data, event_id=event_id)
@@ -341,7 +353,8 @@ class Transition:
 
     def _add_step_entry(self, kind: EntryKind, task: Task, failure: Failure | None = None, data: bytes = b"") -> None:
         entry = Entry(kind, self._now_ms, task.number, task.name, data, failure, attempt=task.attempt)
-        entry.started_ms, entry.ended_ms = task.time_ms, self._now_ms
+        entry.started_ms = task.time_ms
+        entry.ended_ms = self._now_ms
         self._add(entry, task.history_id)
 
     def _add(self, entry: Entry, history_id: str = "") -> None:
@@ -355,7 +368,8 @@ class Transition:
         info = self._head.info
         if info.status != "stuck":
             return
-        info.status, info.failure = "running", None
+        info.status = "running"
+        info.failure = None
         async for page in store.scan_pages(self._rows, f"{store.WAITING}{self._head.history_id}/"):
             for task in (store.decode_task(data) for _, data in page):
                 if not task.time_ms:
@@ -367,7 +381,8 @@ class Transition:
             for _, data in page:
                 self._dequeue(store.decode_task(data))
         child_names = {child.name for child in self._workflow.children}
-        entries, steps = await store.read_history(self._rows, self._head) or [], []
+        entries = await store.read_history(self._rows, self._head) or []
+        steps = []
         for command in history.list_open_commands(entries):
             if command.kind == "timer":
                 self._cancel_timer(command)
@@ -389,7 +404,8 @@ class Transition:
 
     async def _advance(self) -> None:
         """Applies pending entries. Raises StuckError."""
-        head, info = self._head, self._head.info
+        head = self._head
+        info = self._head.info
         if info.status == "running" and self._message.kind == "resume":
             await self._replay_with_version(self._message.number or info.version)
         for _ in range(ROWS_MAX):
@@ -424,7 +440,8 @@ class Transition:
             self._start_version = self._message.number
 
     async def _apply_pending(self, pending: Pending) -> None:
-        execution, entry = await self._load_execution(), pending.entry
+        execution = await self._load_execution()
+        entry = pending.entry
         is_published = pending.published_ms > 0 and not pending.is_repeated
         if is_published and self._pending.held_signals.hold_if_late(pending, execution):
             return
@@ -496,7 +513,8 @@ class Transition:
             (self._start_again if execution.outcome.status == "again" else self._end)(execution.outcome)
 
     def _append(self, entry: Entry) -> None:
-        head, data = self._head, store.encode(entry)
+        head = self._head
+        data = store.encode(entry)
         if entry.unfinished_steps:
             self._log.warning(
                 "a run ends while steps are in progress, so they may or may not take effect; await them, and undo work "
@@ -510,14 +528,17 @@ class Transition:
         self._size_bytes += len(data)
         if sum(map(len, head.tail)) > TAIL_BYTES_MAX:
             self._rows.put(store.format_page_key(head.history_id, head.pages), store.encode(head.tail))
-            head.pages, head.tail = head.pages + 1, []
+            head.pages = head.pages + 1
+            head.tail = []
 
     async def _execute(self, action: Action) -> None:
-        command, head = action.command, self._head
+        command = action.command
+        head = self._head
         self._size_bytes += len(action.data)
         match command.kind:
             case "step":
-                info, cause = head.info, self._effects.event_id
+                info = head.info
+                cause = self._effects.event_id
                 self._schedule(
                     Task(
                         info.id, head.history_id, command.number, command.name, action.data, info.correlation_id, cause
@@ -596,7 +617,8 @@ class Transition:
         self._execution = self._execution or self._cache.take(self._head)
         self.close(is_stored=False)
         info = self._head.info
-        info.status, info.failure = "stuck", Failure(failure.type, failure.message[: store.REASON_CHARS_MAX])
+        info.status = "stuck"
+        info.failure = Failure(failure.type, failure.message[: store.REASON_CHARS_MAX])
         self._log.error(
             "a run is stuck; it keeps its messages, and continues after a fix of the cause",
             action="run.stuck",
@@ -605,24 +627,34 @@ class Transition:
 
     def _start_again(self, outcome: Outcome) -> None:
         self.close(is_stored=False)
-        head, info = self._head, self._head.info
+        head = self._head
+        info = self._head.info
         for page in range(head.pages):
             self._rows.delete(store.format_page_key(head.history_id, page))
-        head.pages, head.expiring_pages, head.tail, head.history_bytes = 0, 0, [], 0
+        head.pages = 0
+        head.expiring_pages = 0
+        head.tail = []
+        head.history_bytes = 0
         head.postponed_timers = {}
-        info.restarts, info.entries, info.waiting = info.restarts + 1, 0, Waiting()
+        info.restarts = info.restarts + 1
+        info.entries = 0
+        info.waiting = Waiting()
         start = Entry("start", self._now_ms, name=self._workflow.on.__event__.type, data=outcome.data)
         self._pending.first.extendleft(Pending(entry) for entry in reversed((*outcome.signals, start)))
 
     def _reopen(self) -> None:
         info = self._head.info
-        info.status, info.result, info.failure, info.ended_ms = "running", b"", None, 0
+        info.status = "running"
+        info.result = b""
+        info.failure = None
+        info.ended_ms = 0
         info.unreceived_signals = {}
         self._unreceived.clear()
 
     async def _restart(self) -> None:
         """Starts the next run of an id. It gets the unreceived signals from the first one that can start a run."""
-        head, info = self._head, self._head.info
+        head = self._head
+        info = self._head.info
         signals = deque(history.find_unreceived(await store.read_history(self._rows, head) or []).values())
         dropped: Counter[str] = Counter()
         while (signal := signals.popleft() if signals else await self._pending.backlog.pop_first()) is not None:
@@ -637,8 +669,10 @@ class Transition:
                 signals=dict(dropped),
             )
         self._reopen()
-        info.parent, info.state = None, {}
-        info.started_ms, info.start_offset = self._now_ms, self._effects.record.offset
+        info.parent = None
+        info.state = {}
+        info.started_ms = self._now_ms
+        info.start_offset = self._effects.record.offset
         start = self._create_start_for_signal()
         self._start_again(Outcome("again", start.data, signals=tuple(map(history.reset, signals))))
 
@@ -646,8 +680,11 @@ class Transition:
         assert outcome.status != "again"
         self.close(is_stored=False)
         info = self._head.info
-        info.status, info.result, info.failure = outcome.status, outcome.data, outcome.failure
-        info.ended_ms, info.waiting = self._now_ms, Waiting()
+        info.status = outcome.status
+        info.result = outcome.data
+        info.failure = outcome.failure
+        info.ended_ms = self._now_ms
+        info.waiting = Waiting()
         is_entity = bool(self._workflow.signal_with_start) and not self._head.awaits_first_signal
         info.may_restart = is_entity and outcome.status == "completed"
         self._unreceived.update(signal.name for signal in outcome.signals)
@@ -660,8 +697,10 @@ class Transition:
     def _report(
         self, status: inbox.ReportedStatus, parent: Parent | None, data: bytes = b"", failure: Failure | None = None
     ) -> None:
-        cls, run_id = inbox.get_status_class(self._workflow.name), self._message.run_id
-        encoded, offset = inbox.encode_failure(failure), self._head.info.start_offset
+        cls = inbox.get_status_class(self._workflow.name)
+        run_id = self._message.run_id
+        encoded = inbox.encode_failure(failure)
+        offset = self._head.info.start_offset
         self._ctx.emit(
             cls(run_id=run_id, status=status, parent=parent, data=data, failure=encoded, start_offset=offset)
         )
@@ -669,7 +708,8 @@ class Transition:
     # The rows after the transition.
 
     def _save_early_signal(self) -> None:
-        head, (pending,) = self._head, self._pending.last
+        head = self._head
+        (pending,) = self._pending.last
         if head.backlog.is_empty:
             message = type(self._message)(run_id=head.info.id, kind="timer", name=pending.entry.name)
             self._ctx.schedule(
@@ -680,7 +720,8 @@ class Transition:
 
     async def _collect_signals(self) -> None:
         """After the end, moves the signals that wait elsewhere to the backlog, and drops the other waiting entries."""
-        head, info = self._head, self._head.info
+        head = self._head
+        info = self._head.info
         for _ in range(ROWS_MAX):
             if self._size_bytes > BYTES_MAX or (pending := await self._pending.pop_leftover()) is None:
                 break
@@ -703,18 +744,22 @@ class Transition:
             )
 
     async def _save_open(self) -> None:
-        head, info, execution = self._head, self._head.info, self._execution
+        head = self._head
+        info = self._head.info
+        execution = self._execution
         self._pending.save()
         has_work = info.status == "running" and self._pending.has_next(execution)
         if execution is not None:
-            info.waiting, info.state = execution.describe_waiting(store.WAITING_COMMANDS_MAX), execution.state
+            info.waiting = execution.describe_waiting(store.WAITING_COMMANDS_MAX)
+            info.state = execution.state
         if not await self._set_expiry(None) or has_work:
             self._continue_later()
         self._rows.put(store.RUN + info.id, store.encode(head))
 
     async def _save_ended(self) -> None:
         """Gives the run's rows their time of expiry. The main row is the last."""
-        head, ttl_s = self._head, None
+        head = self._head
+        ttl_s = None
         if self._is_kept:
             is_complete = not head.has_leftovers
         else:

@@ -22,7 +22,8 @@ class Types:
         """With `is_lenient`, it accepts any class at any depth."""
         self.classes: set[type] = set()
         self.allows_any = is_lenient
-        self._hints, self._arguments = hints, arguments
+        self._hints = hints
+        self._arguments = arguments
         self._key_hints: list[Any] = []
         self._element_hints: list[Any] = []
         """Also the values of mappings, and the arguments of generic records."""
@@ -31,7 +32,8 @@ class Types:
             self._add(hint)
 
     def _add(self, hint: Any) -> None:
-        origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+        origin = typing.get_origin(hint) or hint
+        arguments = typing.get_args(hint)
         if origin is Annotated or origin in _WRAPPERS:
             for argument in arguments[:1] if origin is Annotated else arguments:
                 self._add(argument)

@@ -48,7 +48,8 @@ class StatusWatcher:
         """
         if self._is_closed:
             raise errors.UsageError("the client is closed; wait for a run inside the client's `async with` block")
-        key, event = run_id.encode(), asyncio.Event()
+        key = run_id.encode()
+        event = asyncio.Event()
         self._events.setdefault(key, set()).add(event)
         try:
             if self._started is None:

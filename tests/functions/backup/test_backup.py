@@ -125,7 +125,9 @@ async def running(data_dir: Path, store: Path, clock: ShiftedClock) -> AsyncIter
 
 def set_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Makes a data directory with a sealed root key, whose backup goes to `store` beside it."""
-    data_dir, store, secret = tmp_path / "data", tmp_path / "store", tmp_path / "passphrase"
+    data_dir = tmp_path / "data"
+    store = tmp_path / "store"
+    secret = tmp_path / "passphrase"
     secret.touch(0o600)
     secret.write_text(PASSPHRASE)
     monkeypatch.setenv(root_key.PASSPHRASE_FILE, str(secret))
@@ -164,7 +166,8 @@ async def test_every_backed_up_second_is_restored_exactly(system: System, monkey
     monkeypatch.setattr(changes, "PAGE_BYTES", 500)
     monkeypatch.setattr(scanner, "CHUNK_BYTES", 100)
     monkeypatch.setattr("sixfold_functions.backup.recorder.PACK_BYTES", 3000)
-    rng, expected = random.Random(25), {}
+    rng = random.Random(25)
+    expected = {}
     for round_ in range(8):
         async with system.bus.assign([ORDERS], group="billing") as consumer:
             for _ in range(4):
@@ -241,7 +244,9 @@ async def test_a_push_and_a_repack_during_the_backup_leave_a_whole_repository_wi
 ) -> None:
     repositories = GitRepositories(system.data_dir)
     path = await repositories.create("web")
-    git_args, loop, commits = ("-C", str(path), *AUTHOR), asyncio.get_running_loop(), list[str]()
+    git_args = ("-C", str(path), *AUTHOR)
+    loop = asyncio.get_running_loop()
+    commits = list[str]()
 
     async def push() -> None:
         tree = (await git(*git_args, "hash-object", "-w", "-t", "tree", os.devnull)).strip()
@@ -303,7 +308,8 @@ async def test_the_store_shows_no_secret_and_every_damaged_object_is_noticed(sys
         [],
         [(clocks.format_ms(seconds[0]), clocks.format_ms(seconds[2]))],
     )
-    points, other = system.objects("points"), system.objects("points")[0].read_bytes()
+    points = system.objects("points")
+    other = system.objects("points")[0].read_bytes()
     damages: list[Callable[[Path], object]] = [flip, lambda path: os.truncate(path, 30), Path.unlink]
     damages.append(functools.partial(Path.write_bytes, data=other))
     for path in system.objects():
@@ -371,7 +377,8 @@ async def test_a_destroyed_domain_key_leaves_the_store_and_old_seconds_get_the_k
 @pytest.mark.parametrize("pause_s", [0, DAY_S], ids=["same generation", "later generation"])
 async def test_going_back_in_time_costs_no_later_restore_a_key(system: System, pause_s: int) -> None:
     """The restored system destroys the domain key, after it has encrypted the keys that it knows with a new one."""
-    group, table = handlers.serve.name, handlers.serve.tables[0]
+    group = handlers.serve.name
+    table = handlers.serve.tables[0]
     assert (group, table) == keys.RECENT
     async with system.bus.assign([ORDERS], group=group) as consumer:
         new = [NewRecord(KEYS.name, b"epoch 1", key=b"early")]

@@ -101,7 +101,8 @@ async def test_a_move_that_fails_at_any_write_is_finished_later(
 ) -> None:
     """Each attempt gets one write further. Meanwhile a snapshot arrives, just before the place changes."""
     await create_pruned_volume(system)
-    home, writes = open_current_backup(system.data_dir), [0]
+    home = open_current_backup(system.data_dir)
+    writes = [0]
 
     def replace(store: Any, name: str, data: bytes, real: Any = object_store.DirectoryStore.replace) -> None:
         if name.endswith("_backup-urls"):

@@ -105,7 +105,8 @@ class System:
 
     async def store(self, files: Mapping[str, str], owner: content_store.Owner) -> str:
         """The artifact of a revision with these files."""
-        directory, packed = self.data_dir / "packing", self.data_dir / "packed.tar.gz"
+        directory = self.data_dir / "packing"
+        packed = self.data_dir / "packed.tar.gz"
         shutil.rmtree(directory, ignore_errors=True)
         bundle.pack(write_files(directory, files), packed)
         return await self.process.objects.put(owner, packed)

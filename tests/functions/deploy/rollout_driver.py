@@ -52,7 +52,9 @@ class World:
             name: msgspec.convert({"deploymentConfigName": name, **config}, Config)
             for name, config in (configs or {}).items()
         }
-        self.group, self.now_ms, self.timer_ms = model.Group(id="g"), 1_000, 0
+        self.group = model.Group(id="g")
+        self.now_ms = 1_000
+        self.timer_ms = 0
         self.effects: list[rollout.Effect] = []
         self.work: dict[str, tuple[str, str, list[str]]] = {}
         """By instance: the deployment, the command, and its lifecycle events that are left."""
@@ -61,7 +63,8 @@ class World:
         """Weights of the instances that get requests."""
         self.halfway = set[str]()
         """Instances between ApplicationStop and a successful ValidateService."""
-        self.prepares, self.twice = True, False
+        self.prepares = True
+        self.twice = False
 
     def configure(self, members: dict[str, Any]) -> None:
         """Changes settings of the group, which have CodeDeploy's names."""

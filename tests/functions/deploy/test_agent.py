@@ -44,7 +44,8 @@ from sixfold_functions.deploy.owners import build_deployment_owner
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 either = pytest.mark.parametrize("instance", ["i-1", "s-1"])
 """An agent on a machine of its own, and one that `sixfold up` starts: the hooks of the latter run in a sandbox."""
-BLOCK, ALLOW = ("BeforeBlockTraffic", "AfterBlockTraffic"), ("BeforeAllowTraffic", "AfterAllowTraffic")
+BLOCK = ("BeforeBlockTraffic", "AfterBlockTraffic")
+ALLOW = ("BeforeAllowTraffic", "AfterAllowTraffic")
 HANGS = 'echo $$ > "$INSTANCE_ROOT/$DEPLOYMENT_ID"; exec sleep 300'
 WAITS = (
     'echo $$ > "$INSTANCE_ROOT/$DEPLOYMENT_ID"; until [ -f "$INSTANCE_ROOT/$DEPLOYMENT_ID.go" ]; do sleep 0.05; done'
@@ -279,7 +280,8 @@ async def test_the_revisions_of_a_deleted_group_are_deleted(
     deployed_system: System, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(routes, "CATALOG_AGE_S_MAX", 0.0)
-    files, revisions = hooks(AfterInstall="true"), deployed_system.directory("i-1") / "revisions"
+    files = hooks(AfterInstall="true")
+    revisions = deployed_system.directory("i-1") / "revisions"
     await (await send(deployed_system, files, group_id="deleted")).assert_succeeds()
     await catalog.write(deployed_system.process, catalog.GROUPS.delete("deleted"))
     for _ in range(2):  # each command ends a poll, and only the second poll names the group for certain

@@ -21,7 +21,8 @@ from tests.support.waiting import eventually_sync
 from sixfold_events.types.deploy import AlarmCheckRequested
 from sixfold_functions.deploy import alarms, handlers
 
-ON, OFF = "vector(1)", "vector(1) < 0"
+ON = "vector(1)"
+OFF = "vector(1) < 0"
 UNREACHABLE_URL = "http://127.0.0.1:1"
 
 
@@ -123,7 +124,8 @@ def test_a_running_deployment_stops_when_its_alarms_query_gets_a_result(cloud: C
 @pytest.mark.slow
 def test_commands_set_list_and_delete_an_alarm(cloud: Cloud) -> None:
     """Bad input gets a sentence, and a password is not repeated."""
-    name, sixfold = unique("freeze"), Sixfold(cloud.system.data_dir)
+    name = unique("freeze")
+    sixfold = Sixfold(cloud.system.data_dir)
     assert run_alarm_command(cloud, "create", name)["state"] == "off"
     run_alarm_command(cloud, "set", name, "on", "--reason", "the [sale]")
     assert get_stop_reason(cloud, name) == f"alarm {name} is on: the [sale]"
@@ -149,7 +151,8 @@ def test_cloudwatchs_calls_work_in_the_protocols_of_new_and_old_clients(protocol
         client = cloud.caller({"Action": "cloudwatch:*", "Resource": "*"}, service="cloudwatch", region=REGION)
     assert client.meta.service_model.resolved_protocol == protocol
     prefix = unique("errors")
-    first, second = f"{prefix} 1", f"{prefix} 2"
+    first = f"{prefix} 1"
+    second = f"{prefix} 2"
     for name in (first, second):
         client.put_metric_alarm(AlarmName=name, MetricName="Errors", Threshold=1.5)
     client.set_alarm_state(AlarmName=second, StateValue="ALARM", StateReason="too many")
@@ -165,7 +168,8 @@ def test_cloudwatchs_calls_work_in_the_protocols_of_new_and_old_clients(protocol
 @pytest.mark.slow
 def test_cloudwatchs_calls_need_permissions(cloud: Cloud) -> None:
     """Who may turn an alarm off may let a bad revision through."""
-    unprivileged, names = cloud.caller(service="cloudwatch"), {"AlarmNames": ["a"]}
+    unprivileged = cloud.caller(service="cloudwatch")
+    names = {"AlarmNames": ["a"]}
     for operation, parameters in (
         (unprivileged.put_metric_alarm, {"AlarmName": "a"}),
         (unprivileged.set_alarm_state, {"AlarmName": "a", "StateValue": "OK", "StateReason": ""}),

@@ -51,7 +51,8 @@ def read_stored_group(cloud: Cloud, names: dict[str, str]) -> Json:
 
 
 def test_the_warnings_about_an_appspec_are_in_the_messages_and_in_the_commands(cloud: Cloud) -> None:
-    names, files = cloud.group(agents=1), hooks(AfterInstall="true", AfterAllowTraffic="true")
+    names = cloud.group(agents=1)
+    files = hooks(AfterInstall="true", AfterAllowTraffic="true")
     files["appspec.yml"] += "fils: []\n"
     del files["AfterAllowTraffic.sh"]
     for _ in range(2):  # the second time, the revision is not checked again
@@ -68,9 +69,11 @@ def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
     cloud: Cloud, group: dict[str, str]
 ) -> None:
     """The calls are valid and name things that exist."""
-    model, unprivileged = models.load_model("codedeploy"), cloud.caller()
+    model = models.load_model("codedeploy")
+    unprivileged = cloud.caller()
     assert set(service.CODEDEPLOY.operations) == set(model.operation_names)
-    deployment, (application, name) = cloud.create(group), group.values()
+    deployment = cloud.create(group)
+    (application, name) = group.values()
     values = {
         **group,
         "applicationNames": [application],
@@ -100,7 +103,8 @@ def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(
 
 def test_the_documented_policy_deploys_to_its_group_and_no_more(cloud: Cloud) -> None:
     """A Deny holds in whatever region the caller signs. A renamed group takes its deployments with it."""
-    own, other = cloud.group(), cloud.group()
+    own = cloud.group()
+    other = cloud.group()
     [text] = [block.text for block in PAGE.blocks if block.kind == "json"]
     text = text.replace("web/production", "/".join(own.values())).replace(":web", f":{own['applicationName']}")
     api = cloud.caller(*json.loads(text)["Statement"])
@@ -188,7 +192,8 @@ def test_changes_and_denied_calls_are_recorded_for_the_audit_trail(cloud: Cloud)
 def test_a_wrong_update_of_a_group_is_rejected_with_its_code_and_changes_nothing(
     parameters: Json, code: str, cloud: Cloud, group: dict[str, str]
 ) -> None:
-    before, (application, name) = read_stored_group(cloud, group), group.values()
+    before = read_stored_group(cloud, group)
+    (application, name) = group.values()
     names = {"applicationName": application, "currentDeploymentGroupName": name}
     assert rejection(cloud.api.update_deployment_group, **names, **parameters)[0] == f"{code}Exception"
     assert read_stored_group(cloud, group) == before
@@ -196,7 +201,8 @@ def test_a_wrong_update_of_a_group_is_rejected_with_its_code_and_changes_nothing
 
 def test_a_wrong_call_about_deployments_is_rejected_with_its_code(cloud: Cloud, group: dict[str, str]) -> None:
     """Nothing is accepted and then ignored."""
-    create, listing = cloud.api.create_deployment, cloud.api.list_deployments
+    create = cloud.api.create_deployment
+    listing = cloud.api.list_deployments
     for call, parameters, code in (
         (create, {"updateOutdatedInstancesOnly": True}, "InvalidUpdateOutdatedInstancesOnlyValue"),
         (create, {"deploymentMode": "RESTART"}, "InvalidInput"),
@@ -249,7 +255,8 @@ def test_a_deployment_of_a_pipeline_and_its_group_read_back_and_keep_their_own_s
 
 def test_of_concurrent_calls_one_creates_the_application_and_one_the_deployment(cloud: Cloud) -> None:
     """The others get the error of a call that comes later."""
-    names, name = cloud.group(silent=True), unique("raced")
+    names = cloud.group(silent=True)
+    name = unique("raced")
 
     def get_error_code(operation: str, parameters: Json) -> str:
         try:
@@ -269,7 +276,8 @@ def test_of_concurrent_calls_one_creates_the_application_and_one_the_deployment(
 def test_a_queue_has_one_place_and_the_deletion_of_the_application_ends_its_deployments(cloud: Cloud) -> None:
     """An expedited deployment takes the place. The metrics count them."""
     names = cloud.group(silent=True, deploymentQueue={"status": "ENABLED"})
-    running, waiting = cloud.create(names), cloud.create(names)
+    running = cloud.create(names)
+    waiting = cloud.create(names)
     cloud.wait_for_status(running, "InProgress")
     assert cloud.wait_for_status(waiting, "Queued")["waitInfo"]["waitingBehindDeploymentId"] == running
     assert rejection(cloud.api.create_deployment, **names, revision=SAMPLE)[0] == "DeploymentLimitExceededException"
@@ -296,7 +304,8 @@ def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
     cloud: Cloud, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """boto3's paginator follows the tokens."""
-    tag, name = unique("many"), unique("app")
+    tag = unique("many")
+    name = unique("app")
     instances = [replace(catalog.new_instance(f"{tag}-{index}", "", 0), tags={tag: ""}) for index in range(201)]
     cloud.loop.call(
         catalog.write,
@@ -321,7 +330,8 @@ def test_pages_have_each_item_once_and_the_oldest_revision_makes_room(
 
 def test_an_instances_address_is_checked_and_its_deregistration_revokes_its_credential(cloud: Cloud) -> None:
     """Tags leave its fleet as it is."""
-    name, process = unique("host"), cloud.system.process
+    name = unique("host")
+    process = cloud.system.process
     cloud.loop.call(lambda: registration.register(process, name, fleet="own"))
     add = cloud.api.add_tags_to_on_premises_instances
     assert rejection(add, instanceNames=[name], tags=[{"Key": "Address", "Value": "a b"}])[0] == "InvalidTagException"
@@ -356,7 +366,9 @@ def test_a_blue_green_deployment_waits_twice_and_is_continued(cloud: Cloud, bala
             "terminateBlueInstancesOnDeploymentSuccess": {"action": "TERMINATE", "terminationWaitTimeInMinutes": 60},
         },
     )
-    api, blue, green = cloud.api, f"{names['deploymentGroupName']}-0", unique("green")
+    api = cloud.api
+    blue = f"{names['deploymentGroupName']}-0"
+    green = unique("green")
     cloud.loop.call(cloud.system.start_agent, green, green)
     for name, address in ((blue, ADDRESSES["b"]), (green, ADDRESSES["c"])):
         api.add_tags_to_on_premises_instances(instanceNames=[name], tags=[{"Key": "Address", "Value": address}])

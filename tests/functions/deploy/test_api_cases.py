@@ -110,8 +110,10 @@ def test_a_file_that_no_deployment_installed_stops_the_next_and_takes_the_instal
 def test_a_failed_deployment_is_rolled_back_by_a_new_one_which_names_what_it_undoes(cloud: Cloud) -> None:
     """Both know each other, and the group counts the rollback as its last success."""
     group = cloud.group(agents=1, autoRollbackConfiguration={"enabled": True, "events": ["DEPLOYMENT_FAILURE"]})
-    good, bad = cloud.deploy(group, revision("A")), cloud.deploy(group, revision("B", ValidateService="exit 1"))
-    bad_id, rollback_id = bad["deploymentId"], bad["rollbackInfo"]["rollbackDeploymentId"]
+    good = cloud.deploy(group, revision("A"))
+    bad = cloud.deploy(group, revision("B", ValidateService="exit 1"))
+    bad_id = bad["deploymentId"]
+    rollback_id = bad["rollbackInfo"]["rollbackDeploymentId"]
     message = f"Deployment {bad_id} terminated. Automatic rollback is triggered with a DeploymentId {rollback_id}."
     assert (bad["status"], bad["rollbackInfo"]["rollbackMessage"]) == ("Failed", message)
     assert bad["previousRevision"] == good["revision"]
@@ -126,7 +128,8 @@ def test_a_failed_deployment_is_rolled_back_by_a_new_one_which_names_what_it_und
 @pytest.mark.slow
 def test_minimum_healthy_hosts_bounds_how_many_hosts_are_in_progress(cloud: Cloud) -> None:
     """The hook waits for a file, so the counts stand still while they are read."""
-    group, one_at_a_time = cloud.group(agents=2), unique("config")
+    group = cloud.group(agents=2)
+    one_at_a_time = unique("config")
     cloud.api.create_deployment_config(
         deploymentConfigName=one_at_a_time, minimumHealthyHosts={"type": "HOST_COUNT", "value": 1}
     )

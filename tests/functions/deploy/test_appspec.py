@@ -323,7 +323,8 @@ def test_a_bomb_is_rejected_before_it_fills_memory_or_disk(tmp_path: Path) -> No
     claims = member("big")[0]
     claims.size = UNPACKED_BYTES_MAX + 1
     extension = tarfile.TarInfo("ext")
-    extension.type, extension.size = tarfile.XHDTYPE, 1 << 30
+    extension.type = tarfile.XHDTYPE
+    extension.size = 1 << 30
     for info in (claims, extension):
         path = tmp_path / "bomb.tar.gz"
         with gzip.open(path, "wb") as file:

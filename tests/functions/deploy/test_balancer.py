@@ -54,7 +54,8 @@ class Site:
 
     async def start(self) -> None:
         """Starts HAProxy, or reloads it."""
-        front, admin = self.sockets["front"].fileno(), self.sockets["admin"].fileno()
+        front = self.sockets["front"].fileno()
+        admin = self.sockets["admin"].fileno()
         (self.directory / "haproxy.cfg").write_text(
             f"global\n stats socket fd@{admin} level admin\n"
             f"listen app\n mode http\n bind fd@{front}\n timeout client 5m\n timeout server 5m\n timeout connect 1m\n"
@@ -219,7 +220,8 @@ async def test_an_instance_gets_traffic_at_its_current_address_only_when_it_is_h
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["tags", "deregistered", "filters", "fleet", "balancer", "deleted"])
 async def test_an_instance_that_its_group_no_longer_selects_is_drained_and_stays_out(site: Site, cause: str) -> None:
-    process, name = site.system.process, site.balancer.name
+    process = site.system.process
+    name = site.balancer.name
     for instance in ("a", "b"):
         await registration.register(process, instance, tags={"Site": name, "Name": instance})
     group = msgspec.structs.replace(

@@ -170,7 +170,8 @@ async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_show
 
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:
     await system.start_agent("h-1", "hanging")
-    run, group = Sixfold(system.data_dir).run, ("create", "--group", "hanging", "--application", "web", "--directory")
+    run = Sixfold(system.data_dir).run
+    group = ("create", "--group", "hanging", "--application", "web", "--directory")
     files = hooks(
         ApplicationStart='echo $$ > "$INSTANCE_ROOT/pid"; sleep 300', ApplicationStop="echo stuck >&2; exit 1"
     )
@@ -257,7 +258,8 @@ async def test_the_live_table_shows_each_instance_with_its_lifecycle_event_and_a
         await system.start_agent(name, "live")
     await system.request("live", hooks(AfterInstall="echo no disk; exit 1"), group="live")
     deployment = await system.wait_for_state("live")
-    board, frames = progress.ProgressTable(deployment), list[str]()
+    board = progress.ProgressTable(deployment)
+    frames = list[str]()
 
     def draw(change: progress.Change) -> None:
         board(change)

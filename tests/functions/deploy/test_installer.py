@@ -134,7 +134,8 @@ def test_a_file_that_an_interrupted_install_did_not_overwrite_stays(
     directory: StateDirectory, tmp_path: Path, is_killed: bool
 ) -> None:
     revision(directory.root / "srv/web", "a")
-    manifest, manifests = directory.cleanup_manifest(GROUP), []
+    manifest = directory.cleanup_manifest(GROUP)
+    manifests = []
 
     def interrupt(*_: object) -> None:
         manifests.append(manifest.read_bytes())
@@ -258,7 +259,8 @@ def test_an_install_does_what_it_does_after_the_removal_or_changes_nothing(
             create_tree(directory.root / "srv/web", by_hand)
             if is_removed_first:
                 installer.undo(directory, GROUP)
-            before, new_spec = tree(directory), spec(ALL, f"file_exists_behavior: {behavior}\n")
+            before = tree(directory)
+            new_spec = spec(ALL, f"file_exists_behavior: {behavior}\n")
             try:
                 installer.install(directory, GROUP, new_spec, create_tree(Path(scratch, "new"), new))
                 outcomes.append(sorted(tree(directory)))

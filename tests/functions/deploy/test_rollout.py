@@ -345,7 +345,8 @@ def test_a_lifecycle_event_counts_only_after_all_before_it(name: str) -> None:
     assert world.group == before
 
 
-ANY_INSTANCE, ANY_NAME = st.sampled_from([*FOUR, *GREEN]), st.sampled_from(["d1", "d2", "d3"])
+ANY_INSTANCE = st.sampled_from([*FOUR, *GREEN])
+ANY_NAME = st.sampled_from(["d1", "d2", "d3"])
 ACTIONS = st.one_of(
     st.tuples(st.just("request"), ANY_NAME, st.sampled_from(["", "HalfAtATime", "1"])),
     st.tuples(st.just("work"), st.integers(1, 40)),

@@ -50,11 +50,14 @@ def build_tar() -> bytes:
     with tarfile.open(fileobj=(data := io.BytesIO()), mode="w", pax_headers={"comment": COMMIT}) as archive:
         for name, (mode, content) in FILES.items():
             member = tarfile.TarInfo(name)
-            member.mode, member.mtime, member.uname = stat.S_IMODE(mode), 1_700_000_000, "somebody"
+            member.mode = stat.S_IMODE(mode)
+            member.mtime = 1_700_000_000
+            member.uname = "somebody"
             if stat.S_ISREG(mode):
                 member.size = len(content)
             else:
-                member.type, member.linkname = tarfile.SYMTYPE if content else tarfile.DIRTYPE, content.decode()
+                member.type = tarfile.SYMTYPE if content else tarfile.DIRTYPE
+                member.linkname = content.decode()
             archive.addfile(member, io.BytesIO(content))
     return data.getvalue()
 

@@ -84,7 +84,8 @@ class Site:
 
     async def sixfold(self, line: str, *, code: int = 0) -> Any:
         """Returns the JSON that `sixfold deploy …` prints, or its error message. NAME stands for the test's name."""
-        sixfold, args = Sixfold(self.tree.data_dir), ["deploy", *shlex.split(line.replace("NAME", self.name))]
+        sixfold = Sixfold(self.tree.data_dir)
+        args = ["deploy", *shlex.split(line.replace("NAME", self.name))]
         return await asyncio.to_thread(lambda: sixfold.run_failing(*args, code=code) if code else sixfold.json(*args))
 
     async def set_up(self, *, fleet: str = "", balancer: str = "") -> list[str]:
@@ -163,7 +164,8 @@ class Site:
     @contextlib.asynccontextmanager
     async def load(self) -> AsyncIterator[Counter[str]]:
         """Sends requests on kept and on new connections. Counts the revisions that answer; no request may fail."""
-        revisions, stopping = Counter[str](), asyncio.Event()
+        revisions = Counter[str]()
+        stopping = asyncio.Event()
 
         async def send_requests(connection: str) -> None:
             async with httpx.AsyncClient(

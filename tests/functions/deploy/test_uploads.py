@@ -71,7 +71,9 @@ def start_upload(s3: Any, key: str, *parts: bytes) -> tuple[Json, Json]:
 
 
 def test_a_deployment_gets_the_version_that_it_names(cloud: Cloud, s3: Any) -> None:
-    names, key, content = cloud.group(agents=1), "web/1 + ä%20.zip", build_zip("true")
+    names = cloud.group(agents=1)
+    key = "web/1 + ä%20.zip"
+    content = build_zip("true")
     upload, parts = start_upload(s3, key, content[:100], content[100:])
     assert deploy(cloud, names, key) == "REVISION_MISSING"
     good = s3.complete_multipart_upload(**upload, MultipartUpload=parts)
@@ -147,7 +149,9 @@ def test_sizes_and_unfinished_uploads_are_limited(cloud: Cloud, s3: Any, monkeyp
 def test_uploads_stay_while_they_are_needed_and_no_longer(
     cloud: Cloud, s3: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    process, names, prefix = cloud.system.process, cloud.group(agents=1), unique("gc")
+    process = cloud.system.process
+    names = cloud.group(agents=1)
+    prefix = unique("gc")
     monkeypatch.setattr(retention, "REVISIONS_MAX", 1)
     ids: dict[str, str] = {}
 
@@ -175,7 +179,8 @@ def test_uploads_stay_while_they_are_needed_and_no_longer(
     ids["finished"] = s3.complete_multipart_upload(**upload, MultipartUpload=parts)["VersionId"]
     upload, _ = start_upload(s3, prefix, b"aborted")
     s3.abort_multipart_upload(**upload)
-    ids["aborted"], ids["unfinished"] = upload["UploadId"], start_upload(s3, prefix, b"unfinished")[0]["UploadId"]
+    ids["aborted"] = upload["UploadId"]
+    ids["unfinished"] = start_upload(s3, prefix, b"unfinished")[0]["UploadId"]
     needed = {"previous", "current", "newer", "registered"}
     assert collect(0) == needed | {"replaced", "unused", "finished", "unfinished"}
     assert collect(29) == needed | {"replaced", "unused", "finished"}

@@ -42,7 +42,8 @@ async def hang(records: object) -> None:
 @contextlib.contextmanager
 def replace_publish(bus: Bus, effect: Any) -> Iterator[mock.AsyncMock]:
     """Gives the bus's `publish` the side effect `effect`, except for the audit record that precedes a push."""
-    original, replacement = bus.publish, mock.AsyncMock(side_effect=effect)
+    original = bus.publish
+    replacement = mock.AsyncMock(side_effect=effect)
 
     async def publish(records: Any) -> Any:
         return await (original if records[0].topic == CALLS.name else replacement)(records)

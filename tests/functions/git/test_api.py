@@ -28,11 +28,13 @@ from sixfold_functions.git.review import approval_rules
 
 PAGE = Page(ROOT / "docs" / "services" / "codecommit-api.md")
 MODEL = models.load_model("codecommit")
-SNS, LAMBDA = "arn:aws:sns:local:000000000000:", "arn:aws:lambda:local:000000000000:function:"
+SNS = "arn:aws:sns:local:000000000000:"
+LAMBDA = "arn:aws:lambda:local:000000000000:function:"
 TRIGGER = {"name": "t", "destinationArn": f"{SNS}a", "events": ["all"]}
 SIDES = {"destinationCommitSpecifier": "main", "sourceCommitSpecifier": "feature"}
 THEIRS = {"conflictResolutionStrategy": "ACCEPT_SOURCE"}
-BASE, NEW = {"replacementType": "KEEP_BASE"}, {"replacementType": "USE_NEW_CONTENT"}
+BASE = {"replacementType": "KEEP_BASE"}
+NEW = {"replacementType": "USE_NEW_CONTENT"}
 BAD_DESTINATION = "InvalidRepositoryTriggerDestinationArn"
 TEXT = "1\n2\n3\n4\n5\n6\n7\n8\n9\n"
 MAIN = {"text": "0\n1\nM\n3\n4\n5\n6\n7\n8\n9\n", "clean": f"M\n{TEXT}", "kind/a": "a", "bin": "\0M"}
@@ -82,7 +84,8 @@ def build_example(shape: Shape, name: str, values: Json) -> Any:
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud, shop: str) -> None:
     assert set(service.CODECOMMIT.operations) == set(MODEL.operation_names)
     unprivileged = cloud.caller()
-    tip, feature = cloud.tip(shop), cloud.tip(shop, "feature")
+    tip = cloud.tip(shop)
+    feature = cloud.tip(shop, "feature")
     pull = cloud.api.create_pull_request(title="t", targets=[{"repositoryName": shop, "sourceReference": "feature"}])
     comment = cloud.api.post_comment_for_compared_commit(repositoryName=shop, afterCommitId=tip, content="c")
     rule = json.dumps({"Version": "2018-11-08", "Statements": [{"Type": "Approvers", "NumberOfApprovalsNeeded": 1}]})
@@ -106,7 +109,8 @@ def test_the_documented_policy_changes_its_branches_and_no_others(cloud: Cloud) 
     """A Deny holds in whatever region the caller signs. Denied calls and changes are audited, without contents."""
     name = cloud.create_repository({"a": "a"})
     [text] = [block.text for block in PAGE.blocks if block.kind == "json"]
-    api, base = cloud.caller(*json.loads(text.replace(":shop", f":{name}"))["Statement"]), cloud.tip(name)
+    api = cloud.caller(*json.loads(text.replace(":shop", f":{name}"))["Statement"])
+    base = cloud.tip(name)
     target = {"repositoryName": name}
     api.create_branch(**target, branchName="feature/a", commitId=base)
     api.put_file(**target, branchName="feature/a", parentCommitId=base, filePath="b", fileContent="secret")
@@ -140,10 +144,8 @@ def test_the_documented_policy_changes_its_branches_and_no_others(cloud: Cloud) 
 
 def test_settings_follow_a_rename_and_go_with_the_repository(cloud: Cloud) -> None:
     """Tags decide conditions, so creating a repository is not enough to choose them. An archived one takes no commit."""
-    first, name = (
-        cloud.create_repository({"a": "a"}, tags={"team": "a"}, repositoryDescription="One"),
-        unique("renamed"),
-    )
+    first = cloud.create_repository({"a": "a"}, tags={"team": "a"}, repositoryDescription="One")
+    name = unique("renamed")
     tagged = {"StringEquals": {"aws:ResourceTag/team": "a"}}
     read = {"Action": "codecommit:Get*", "Resource": "*", "Condition": tagged}
     api = cloud.caller(read, {"Action": "codecommit:CreateRepository", "Resource": "*"})
@@ -168,7 +170,8 @@ def test_settings_follow_a_rename_and_go_with_the_repository(cloud: Cloud) -> No
 
 def test_a_repository_for_fast_forwards_only_keeps_its_branches(cloud: Cloud) -> None:
     """As it does in a push. The first branch becomes the default one."""
-    target, create = {"repositoryName": unique("kept")}, client.open_repositories(cloud.system.process).create
+    target = {"repositoryName": unique("kept")}
+    create = client.open_repositories(cloud.system.process).create
     cloud.loop.call(functools.partial(create, *target.values(), fast_forward_only=True))
     first = cloud.api.put_file(**target, branchName="trunk", **build_put("a"))["commitId"]
     cloud.api.create_branch(**target, branchName="a", commitId=first)
@@ -248,7 +251,8 @@ def test_what_cannot_be_done_is_rejected_with_its_code_and_stores_nothing(
     operation: str, parameters: Json, code: str, cloud: Cloud, shop: str
 ) -> None:
     """The code is one that the model lists for the operation."""
-    model, tip = MODEL.operation_model(operation), cloud.tip(shop)
+    model = MODEL.operation_model(operation)
+    tip = cloud.tip(shop)
     usual = {"repositoryName": shop, "branchName": "main", "parentCommitId": tip, "commitId": tip, **SIDES}
     usual = {name: value for name, value in usual.items() if name in model.input_shape.members}
     objects = cloud.system.data_dir / "git" / f"{shop}.git" / "objects"
@@ -262,7 +266,8 @@ def test_what_cannot_be_done_is_rejected_with_its_code_and_stores_nothing(
 @pytest.mark.integrity
 def test_a_commit_moves_copies_and_deletes_files_as_git_would(cloud: Cloud) -> None:
     """A file of 6 MB fits in a call. Git's own checks accept the repository, with names whose order is special."""
-    name, large = cloud.create_repository({"a/b/c": "c", "d/e": "e", "f": "f", "run": "r"}), os.urandom(6_000_000)
+    name = cloud.create_repository({"a/b/c": "c", "d/e": "e", "f": "f", "run": "r"})
+    large = os.urandom(6_000_000)
     target = {"repositoryName": name, "branchName": "main"}
     response = cloud.api.create_commit(
         **target,
@@ -303,11 +308,9 @@ def test_differences_and_history_come_in_pages(cloud: Cloud, shop: str) -> None:
     rest = cloud.api.get_blob_differences(repositoryName=shop, **blobs, contextLines=0, NextToken=first["NextToken"])
     assert [change["content"] for hunk in rest["hunks"] for change in hunk["changes"]] == ["f", "8"]
     name = cloud.create_repository({"a": "1"})
-    first_commit, _, second_commit = (
-        cloud.tip(name),
-        cloud.commit(name, "main", {"b": "b"}),
-        cloud.commit(name, "main", {"a": "2"}),
-    )
+    first_commit = cloud.tip(name)
+    _ = cloud.commit(name, "main", {"b": "b"})
+    second_commit = cloud.commit(name, "main", {"a": "2"})
     first = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", maxResults=1)
     cloud.commit(name, "main", {"a": "3"})
     rest = cloud.api.list_file_commit_history(repositoryName=name, filePath="a", nextToken=first["nextToken"])
@@ -347,7 +350,8 @@ def test_conflicts_are_resolved_by_a_strategy_or_by_entries(
 
 def test_triggers_deliver_their_changes_to_destinations_that_the_caller_may_use(cloud: Cloud) -> None:
     """The first commit fires one too. A test reports a topic that does not exist."""
-    name, bus = cloud.create_repository(), cloud.system.process.require_bus()
+    name = cloud.create_repository()
+    bus = cloud.system.process.require_bus()
     cloud.loop.call(bus.create_topics, [TopicSpec(name="sns.a", partitions=1)])
     to_handler = {"name": "h", "destinationArn": f"{LAMBDA}handler", "events": ["updateReference"]}
     to_handler["branches"] = ["main"]

@@ -77,7 +77,8 @@ def test_of_many_writes_with_one_parent_one_wins(cloud: Cloud) -> None:
 def test_of_two_fast_forwards_into_one_branch_one_wins(cloud: Cloud) -> None:
     """Which error the other gets depends on when it read the branch."""
     name = cloud.create_repository({"a": "a"})
-    base, merges = cloud.tip(name), []
+    base = cloud.tip(name)
+    merges = []
     for branch in "bc":
         cloud.commit(name, branch, {branch: branch}, start=base)
         targets = [{"repositoryName": name, "sourceReference": branch}]
@@ -90,7 +91,8 @@ def test_of_two_fast_forwards_into_one_branch_one_wins(cloud: Cloud) -> None:
 
 def test_empty_texts_are_invalid_and_not_missing(cloud: Cloud) -> None:
     """Only a client that does not check parameters can send them."""
-    api, name = cloud.account.client("codecommit", "", cases.REGION, True), cloud.create_repository({"a": "a"})
+    api = cloud.account.client("codecommit", "", cases.REGION, True)
+    name = cloud.create_repository({"a": "a"})
     parameters = {"repositoryName": name, "branchName": "", "parentCommitId": cloud.tip(name)}
     assert rejection(api.delete_file, **parameters, filePath="a") == get_expected_error(
         find_fact("an empty branch name")
@@ -135,12 +137,14 @@ def test_git_and_the_api_see_the_same_commits_and_a_tag_is_no_branch(cloud: Clou
 @pytest.mark.parametrize("has_guard", [True, False])
 def test_a_policy_denies_pushes_to_one_branch_and_without_its_guard_to_all(has_guard: bool, cloud: Cloud) -> None:
     """The first request of a push names no ref, so `IfExists` matches it unless `Null` excludes it."""
-    name, user = cloud.create_repository({"a": "a"}), unique("user")
+    name = cloud.create_repository({"a": "a"})
+    user = unique("user")
     condition = {"StringEqualsIfExists": {"codecommit:References": "refs/heads/main"}}
     condition |= {"Null": {"codecommit:References": "false"}} if has_guard else {}
     deny = {"Effect": "Deny", "Action": "codecommit:GitPush", "Resource": "*", "Condition": condition}
     key = cloud.create_access_key(user, {"Action": "codecommit:Git*", "Resource": "*"}, deny)
-    git, directory = create_user_git(cloud.system.url, cloud.home / user, *key), cloud.clone(name)
+    git = create_user_git(cloud.system.url, cloud.home / user, *key)
+    directory = cloud.clone(name)
     cloud.loop.call(cloud.client.commit, directory, "b", "b")
     for branch in ("main", "feature"):
         lands = has_guard and branch == "feature"

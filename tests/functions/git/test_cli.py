@@ -43,7 +43,8 @@ def test_a_repository_is_created_once_and_listed(sixfold: Sixfold) -> None:
 
 def test_each_changing_command_leaves_an_audit_record(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
-    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    sixfold = Sixfold(cloud.system.data_dir)
+    name = cloud.create_repository({"README.md": "text"})
     commit = cloud.commit(name, "topic", {"new.md": "text"}, start=cloud.tip(name))
     number = str(len(cloud.loop.call(catalog.STORE.read, cloud.system.process)[PULL_REQUESTS]) + 1)
     cases = [
@@ -73,7 +74,8 @@ def test_a_short_commit_id_means_its_commit_and_a_branch_cannot_stand_in_for_it(
     cloud: Cloud, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
-    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    sixfold = Sixfold(cloud.system.data_dir)
+    name = cloud.create_repository({"README.md": "text"})
     commit = cloud.tip(name)
     short_id = commit[:12]
     lookups = [("git", "log", name), ("git", "status", name), ("git", "status", "--set", "success", name)]
@@ -106,7 +108,8 @@ def test_digits_with_which_two_commits_start_are_rejected(sixfold: Sixfold) -> N
 
 def test_a_pull_request_is_shown_with_its_text_escaped(cloud: Cloud, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
-    sixfold, name = Sixfold(cloud.system.data_dir), cloud.create_repository({"README.md": "text"})
+    sixfold = Sixfold(cloud.system.data_dir)
+    name = cloud.create_repository({"README.md": "text"})
     cloud.commit(name, "topic", {"new.md": "added\n"}, start=cloud.tip(name))
     with structlog.testing.capture_logs():
         pull = sixfold.json("pr", "create", "--repo", name, "--from", "topic", "--title", "[/x]")

@@ -168,7 +168,8 @@ async def test_nothing_is_pruned_while_others_rely_on_it(
 ) -> None:
     """Each of them arrives after the new pack was written without the commit."""
     [commit] = await site.abandon("topic")
-    write_pack, stack = pruning.write_pack, contextlib.AsyncExitStack()
+    write_pack = pruning.write_pack
+    stack = contextlib.AsyncExitStack()
 
     def store_child() -> None:
         with object_database.open_database(site.repositories, "web") as objects:
@@ -230,7 +231,8 @@ async def test_a_crash_at_any_step_leaves_a_whole_repository(site: Site, monkeyp
     await site.push("main")
     await site.prune()
     site.clock.ahead_s += GRACE_S
-    before, step_count = await site.list_objects(), 0
+    before = await site.list_objects()
+    step_count = 0
 
     def crash_at(step: int, operation: Any) -> Any:
         def run(path: Path, *arguments: Any, **options: Any) -> Any:
@@ -264,7 +266,8 @@ async def test_a_damaged_repository_is_not_pruned(site: Site) -> None:
 
 
 async def test_the_pruner_checks_repositories_without_a_push(site: Site, bus: Bus) -> None:
-    [commit], clock = await site.abandon("topic"), ManualClock()
+    [commit] = await site.abandon("topic")
+    clock = ManualClock()
     process = create_process(site.process.data_dir, bus, clock)
     task = asyncio.create_task(pruner.Pruner(process, site.repositories).run())
 

@@ -27,7 +27,8 @@ async def test_a_clone_can_be_shallow_and_the_log_starts_with_the_newest_commit(
 ) -> None:
     """With the operator's credential helper."""
     git = dataclasses.replace(git, helper=True)
-    first, head = await git.head(directory), await git.commit(directory, "file", "1")
+    first = await git.head(directory)
+    head = await git.commit(directory, "file", "1")
     await git("push", "origin", "main", cwd=directory)
     await git("clone", "--quiet", "--depth=1", "--filter=blob:none", f"{url}/web", "copy")
     assert (git.home / "copy" / "file").read_text() == "1"
@@ -120,7 +121,8 @@ async def test_a_broken_object_is_rejected(git: Git, directory: Path, repositori
 
 
 async def test_a_hook_in_the_repository_does_not_run(git: Git, directory: Path, web: Path) -> None:
-    hook, mark = web / "hooks" / "post-receive", web / "ran"
+    hook = web / "hooks" / "post-receive"
+    mark = web / "ran"
     hook.parent.mkdir()
     hook.write_text(f"#!/bin/sh\ntouch {mark}\n")
     hook.chmod(0o755)

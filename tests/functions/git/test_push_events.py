@@ -132,7 +132,9 @@ async def test_damaged_files_delete_no_branch_and_stop_no_other_one(
 async def test_a_reflog_that_lost_its_end_repeats_no_event(
     git: Git, web: Path, bus: Bus, repositories: GitRepositories
 ) -> None:
-    directory, heads, log = await git.create_working_copy("work", str(web)), [], web / "logs" / REF
+    directory = await git.create_working_copy("work", str(web))
+    heads = []
+    log = web / "logs" / REF
     for index in range(4):
         heads.append(await git.commit(directory, "file", f"{index}\n"))
         await git("push", "--quiet", "origin", "main", cwd=directory)
@@ -157,7 +159,8 @@ async def test_direct_ref_updates_are_published_and_packing_changes_nothing(
     git: Git, data_dir: Path, web: Path, bus: Bus, repositories: GitRepositories
 ) -> None:
     """Each step of pushes straight into the directory, and then of pushes to a gateway that packs the repository."""
-    directory, heads = await git.create_working_copy("work", str(web)), []
+    directory = await git.create_working_copy("work", str(web))
+    heads = []
     for index in range(3):
         heads.append(await git.commit(directory, "file", f"{index}\n"))
         await git("push", "--quiet", "origin", "main", cwd=directory)
@@ -175,7 +178,9 @@ async def test_direct_ref_updates_are_published_and_packing_changes_nothing(
 async def test_a_client_that_leaves_after_its_push_was_sent_does_not_stop_it(
     git: Git, url: str, directory: Path, bus: Bus, repositories: GitRepositories, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    head, received_file, release_file = await git.head(directory), git.home / "got", git.home / "go"
+    head = await git.head(directory)
+    received_file = git.home / "got"
+    release_file = git.home / "go"
     body = await build_push_body(directory, head)
     wait = f'cat >{received_file}.part; mv {received_file}.part {received_file}; while [ ! -e {release_file} ]; do sleep 0.02; done; "$git" "$@" <{received_file}'
     replace_receive_pack(wait, git.home, monkeypatch)

@@ -63,7 +63,8 @@ def test_whenever_it_is_published_every_move_comes_once_in_order(values: list[st
             history.append((history[-1][1], value))
     lines = build_log(*history)
     published: list[tuple[str, str]] = []
-    published_position, position = reflog.PublishedPosition(), 0
+    published_position = reflog.PublishedPosition()
+    position = 0
     while position < len(lines):
         position = data.draw(st.integers(position + 1, len(lines)))
         line_index = published_position.log_bytes // LINE_BYTES
@@ -81,7 +82,8 @@ def test_names_that_could_lead_elsewhere_are_rejected() -> None:
         assert reflog.check_name(name), name
 
 
-OLD, NEW = b"a" * 40, b"b" * 40
+OLD = b"a" * 40
+NEW = b"b" * 40
 HEAD = (
     pkt_line.encode_packet(OLD + b" " + NEW + b" refs/heads/main\0 report-status side-band-64k agent=git/2.39")
     + pkt_line.encode_packet(OLD + b" " + NEW + b" refs/tags/v1\n")
@@ -122,7 +124,8 @@ def test_a_head_without_end_is_rejected() -> None:
 
 @given(st.lists(st.integers(0, 200)))
 def test_progress_passes_and_the_report_waits(points: list[int]) -> None:
-    progress, report = pkt_line.encode_band(2, "Resolving deltas"), pkt_line.encode_packet(b"\x01unpack ok\n")
+    progress = pkt_line.encode_band(2, "Resolving deltas")
+    report = pkt_line.encode_packet(b"\x01unpack ok\n")
     gate = pkt_line.ReportBuffer(10_000)
     gate.side_band = True
     passed = b"".join(gate.feed(part) for part in cut(progress + report + progress + pkt_line.FLUSH, points))

@@ -33,7 +33,8 @@ GATEWAY = "http://127.0.0.1:6480"
 async def test_a_repository_is_renamed_and_deleted_and_its_first_branch_is_the_default(
     git: Git, url: str, directory: Path, data_dir: Path, bus: Bus, repositories: GitRepositories
 ) -> None:
-    sixfold, first_id = Sixfold(data_dir), repositories.get_id("web")
+    sixfold = Sixfold(data_dir)
+    first_id = repositories.get_id("web")
     await git("push", "origin", "main:master", "main:develop", cwd=directory)
     await git("clone", f"{url}/web", "copy")
     assert (git.home / "copy" / "README.md").exists()

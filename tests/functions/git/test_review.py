@@ -56,7 +56,8 @@ class User:
     key: tuple[str, str]
 
     def __post_init__(self) -> None:
-        config, url = Config(retries={"total_max_attempts": 1}), self.cloud.system.url
+        config = Config(retries={"total_max_attempts": 1})
+        url = self.cloud.system.url
         self.api: Any = boto3.client("codecommit", REGION, None, True, None, url, *self.key, config=config)
         self.environment = dict(zip(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"), self.key, strict=True))
 
@@ -98,7 +99,9 @@ class Pull:
 
     def __init__(self, operator: User, author: User) -> None:
         cloud = operator.cloud
-        self.cloud, self.operator, self.name = cloud, operator, cloud.create_repository({"a": "1\n2\n3\n"})
+        self.cloud = cloud
+        self.operator = operator
+        self.name = cloud.create_repository({"a": "1\n2\n3\n"})
         self.base = cloud.tip(self.name)
         self.tip = cloud.commit(self.name, "topic", {"b": "b\n"}, start=self.base)
         self.request = {"title": "t", "targets": [{"repositoryName": self.name, "sourceReference": "topic"}]}
@@ -212,7 +215,8 @@ def test_a_protected_ref_moves_in_no_other_way_without_the_bypass_action(
         for caller in (operator, team[0]):
             code, message = rejection(getattr(caller.api, operation), repositoryName=name, **parameters)
             assert (code, "is protected" in message) == ("AccessDeniedException", True), operation
-    directory, tip = cloud.clone(name), pull.tip
+    directory = cloud.clone(name)
+    tip = pull.tip
     for spec in (f"{tip}:main", f"+{pull.base}:release/1/0", ":release/1/0", f"{tip}:refs/tags/v1"):
         with pytest.raises(GitFailedError, match="is protected"):
             cloud.git("push", "origin", spec, cwd=directory)
@@ -334,7 +338,8 @@ def test_templates_apply_by_destination_and_everything_follows_a_rename(
     cloud: Cloud, pull: Pull, team: list[User]
 ) -> None:
     """A repeated call opens no second pull request."""
-    names, statement = {}, {"Type": "Approvers", "NumberOfApprovalsNeeded": 1}
+    names = {}
+    statement = {"Type": "Approvers", "NumberOfApprovalsNeeded": 1}
     for pattern in ("refs/heads/m*", "refs/heads/release/*"):
         rule = {"Version": "2018-11-08", "DestinationReferences": [pattern], "Statements": [statement]}
         names[pattern] = template = {"approvalRuleTemplateName": unique("template")}
@@ -361,7 +366,8 @@ def test_templates_apply_by_destination_and_everything_follows_a_rename(
 def test_a_comment_keeps_its_place_after_a_forced_push_and_gc(cloud: Cloud, pull: Pull, team: list[User]) -> None:
     """The branch is deleted too, so that no reflog keeps the commit. That closes the pull request."""
     api = team[0].api
-    directory, location = cloud.clone(pull.name), {"filePath": "b", "filePosition": 1, "relativeFileVersion": "AFTER"}
+    directory = cloud.clone(pull.name)
+    location = {"filePath": "b", "filePosition": 1, "relativeFileVersion": "AFTER"}
     parameters = {
         **pull.identifiers,
         "beforeCommitId": pull.base,
@@ -434,7 +440,8 @@ def test_statuses_are_posted_and_read_as_policies_allow(
 ) -> None:
     """A rejection does not say whether a repository or a pull request exists."""
     ci = create_user(cloud, json.loads(POLICIES[1].replace("shop", pull.name)))
-    here, good = f"{pull.name}/statuses/{pull.tip}", {"state": "success", "context": "ci/a"}
+    here = f"{pull.name}/statuses/{pull.tip}"
+    good = {"state": "success", "context": "ci/a"}
     table: list[tuple[User, str, str, object, int]] = [
         (ci, "POST", here, {**good, "target_url": "https://ci.example.org/1", "description": "fine"}, 201),
         (ci, "POST", here, {**good, "context": "security"}, 403),
@@ -497,7 +504,8 @@ def test_commands_explain_their_rejections(
     """Outside of a working copy. Text of others cannot control the terminal."""
     monkeypatch.chdir(tmp_path)
     ann, ben, _ = team
-    name, number = pull.name, pull.id
+    name = pull.name
+    number = pull.id
     ann.put(name, "topic", "a", "ours\n2\n3\n")
     ben.put(name, "main", "a", "theirs\n2\n3\n")
     unknown_user = User(cloud, "", ("AKIA" + "A" * 16, "secret"))

@@ -12,7 +12,9 @@ CY = "Co-authored-by: Cy <cy@example.org>"
 
 @pytest.mark.parametrize("has_own_message", [False, True])
 def test_a_squash_merge_keeps_the_authors_and_their_messages(cloud: Cloud, *, has_own_message: bool) -> None:
-    name, ann, merger = cloud.create_repository({"file": "0"}), create_user(cloud, ALL), create_user(cloud, ALL)
+    name = cloud.create_repository({"file": "0"})
+    ann = create_user(cloud, ALL)
+    merger = create_user(cloud, ALL)
     cloud.api.create_branch(repositoryName=name, branchName="topic", commitId=cloud.tip(name))
     commits = [("Ben Roe", "ben", f"Add it\n\nBecause.\n\n{CY}\n"), ("Ann Lee", ann.name, f"Fix it\n\n{BEN}")]
     for author, mailbox, message in commits:

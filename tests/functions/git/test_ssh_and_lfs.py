@@ -82,7 +82,8 @@ class Team:
     async def create_person(self, *statements: dict[str, Any]) -> Person:
         name = f"user{next(NUMBERS)}"
         git = await create_user(self.system, self.directory / name, *statements)
-        key, key_file = asyncssh.generate_private_key("ssh-ed25519", comment="laptop"), git.home / "id"
+        key = asyncssh.generate_private_key("ssh-ed25519", comment="laptop")
+        key_file = git.home / "id"
         key_file.touch(mode=0o600)
         key.write_private_key(key_file)
         key.write_public_key(git.home / "id.pub")
@@ -113,7 +114,8 @@ class Team:
         return [event for event in await self.system.events(GitPushed) if event.repository == name]
 
     def connect(self, person: Person) -> Any:
-        hosts, keys = str(person.git.home / "known_hosts"), [str(person.key_file)]
+        hosts = str(person.git.home / "known_hosts")
+        keys = [str(person.key_file)]
         return asyncssh.connect(
             "127.0.0.1", self.port, config=None, username="git", known_hosts=hosts, client_keys=keys, agent_path=None
         )
@@ -142,7 +144,8 @@ async def team(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Team]:
 @pytest.mark.integrity
 @both_ways
 async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(team: Team, way: str) -> None:
-    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    git = team.ann.git
+    (name, directory) = await team.create_repository(way)
     head = await git.commit(directory, "large", random.Random(1).randbytes(3 << 20))
     await git("push", "-o", "ci.skip", "-o", "a=<ü>", "origin", "main", "main:topic", cwd=directory)
     await git("push", "-o", "done", "origin", ":topic", cwd=directory)
@@ -164,7 +167,8 @@ async def test_a_push_is_an_event_with_its_pusher_and_options_and_can_be_cloned(
 
 @both_ways
 async def test_a_rejected_push_says_why_and_changes_nothing(team: Team, way: str) -> None:
-    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    git = team.ann.git
+    (name, directory) = await team.create_repository(way)
     await git("push", "origin", "main", "main:topic", "main:stable", "main:refs/tags/v1", cwd=directory)
     await team.store(PROTECTIONS, name, RepositoryProtections((Protection(pattern="refs/heads/stable"),)))
     before = team.repositories.list_refs(name)
@@ -215,7 +219,8 @@ async def test_only_a_user_who_may_push_sees_the_refs_for_a_push_and_uploads(tea
 @pytest.mark.integrity
 @both_ways
 async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str) -> None:
-    git, (name, directory) = team.ann.git, await team.create_repository(way)
+    git = team.ann.git
+    (name, directory) = await team.create_repository(way)
     await git("lfs", "track", "*.bin", cwd=directory)
     (directory / "tool.bin").touch(mode=0o755)
     head = await git.commit(directory, "tool.bin", CONTENT)
@@ -240,7 +245,8 @@ async def test_lfs_files_are_pushed_cloned_and_checked_out(team: Team, way: str)
 async def test_an_lfs_object_is_checked_and_belongs_to_its_repository(team: Team) -> None:
     await team.repositories.create("team-lfs")
     await team.system.process.objects.put(Owner("execution", "1"), CONTENT)
-    pointer, wrong = {"oid": OID, "size": len(CONTENT)}, hashlib.sha256(b"wrong").hexdigest()
+    pointer = {"oid": OID, "size": len(CONTENT)}
+    wrong = hashlib.sha256(b"wrong").hexdigest()
     async with team.system.http(operator=True) as http:
         http.base_url = httpx.URL(f"{team.system.url}/git/team-lfs.git/info/lfs/objects/")
 
@@ -295,7 +301,8 @@ async def test_ssh_offers_nothing_but_git(team: Team) -> None:
 @pytest.mark.parametrize("how", ["removed", "inactive", "user deleted"])
 async def test_a_revoked_key_is_rejected_immediately(team: Team, how: str) -> None:
     """Also in an open connection, and with the LFS token that it got."""
-    ben, name = await team.create_person(may("GitPull")), f"team-{next(NUMBERS)}"
+    ben = await team.create_person(may("GitPull"))
+    name = f"team-{next(NUMBERS)}"
     await team.repositories.create(name)
     async with team.connect(ben) as connection, team.system.http() as http:
         assert "not allowed" in (await connection.run(f"git-lfs-authenticate /git/{name} upload")).stderr
@@ -328,7 +335,8 @@ async def test_iam_takes_a_strong_public_key_once(team: Team) -> None:
         key = rsa.generate_private_key(65537, bits).public_key()
         return key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
 
-    user, pem = {"UserName": "carol"}, generate_public_key(2048)
+    user = {"UserName": "carol"}
+    pem = generate_public_key(2048)
     await principals.call(team.iam.create_user, **user)
     for body, code in (
         (team.ann.key_file.with_suffix(".pub").read_text(), "DuplicateSSHPublicKey"),
@@ -365,7 +373,9 @@ async def test_ssh_starts_with_the_first_key_and_again_with_the_gateway(tmp_path
 
 
 async def test_after_failed_ssh_logins_only_unknown_keys_wait(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    ben, sleep, delays = await team.create_person(may("GitPull")), team.system.clock.sleep, list[float]()
+    ben = await team.create_person(may("GitPull"))
+    sleep = team.system.clock.sleep
+    delays = list[float]()
     monkeypatch.setattr(login_limit, "FAILURES_MAX", 1)
     monkeypatch.setattr(login_limit, "FAILURE_INTERVAL_S", 30.0)
     monkeypatch.setattr(login_limit, "DELAY_S", 0.000123)

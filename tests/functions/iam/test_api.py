@@ -38,7 +38,8 @@ async def test_secret_is_in_no_topic_and_is_returned_once(system: System) -> Non
 async def test_a_key_that_is_wrong_inactive_or_gone_signs_nothing(system: System) -> None:
     key = await principals.create_user(system, "alice", DECRYPT)
     iam = await principals.operator(system)
-    sts, kms = principals.client(system, "sts", key), principals.client(system, "kms", key)
+    sts = principals.client(system, "sts", key)
+    kms = principals.client(system, "kms", key)
     wrong = principals.client(system, "sts", {**key, "SecretAccessKey": key["SecretAccessKey"][::-1]})
     assert await rejected(wrong.get_caller_identity) == ("SignatureDoesNotMatch", 403)
     unknown = principals.client(system, "sts", {**key, "AccessKeyId": "AKIA" + "A" * 16})
@@ -78,7 +79,8 @@ async def test_a_user_may_what_its_policies_allow_and_nothing_else(system: Syste
 
 async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: System) -> None:
     iam = await principals.operator(system)
-    alice, policy = {"UserName": "alice"}, {"UserName": "alice", "PolicyName": "p"}
+    alice = {"UserName": "alice"}
+    policy = {"UserName": "alice", "PolicyName": "p"}
     user = (await call(iam.create_user, **alice, Path="/team/", Tags=[{"Key": "team", "Value": "risk"}]))["User"]
     assert user["Arn"] == f"{principals.ACCOUNT}:user/team/alice"
     assert (await call(iam.get_user, **alice))["User"]["Tags"] == [{"Key": "team", "Value": "risk"}]
@@ -102,7 +104,8 @@ async def test_a_user_has_quotas_and_is_deleted_after_all_that_it_has(system: Sy
 
 async def test_a_denial_that_would_deny_nothing_is_stored_nowhere(system: System) -> None:
     """Nor is a managed policy without a version."""
-    iam, kms = await principals.operator(system), await principals.operator(system, "kms")
+    iam = await principals.operator(system)
+    kms = await principals.operator(system, "kms")
     sts = principals.client(system, "sts", await principals.create_user(system, "alice", principals.ALLOW_ALL))
     role = await principals.create_role(system, "r", principals.trust(f"{principals.ACCOUNT}:user/alice"))
     await call(iam.create_group, GroupName="g")
@@ -148,7 +151,8 @@ async def test_a_list_of_awss_policies_loads_no_document(system: System, monkeyp
 
 @pytest.mark.parametrize("family", ["aws:ResourceTag", "iam:ResourceTag"])
 async def test_each_call_on_a_user_or_role_has_its_tags(system: System, family: str) -> None:
-    iam, tags = await principals.operator(system), [{"Key": "kept", "Value": "yes"}]
+    iam = await principals.operator(system)
+    tags = [{"Key": "kept", "Value": "yes"}]
     deny = {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": {"StringEquals": {f"{family}/Kept": "yes"}}}
     key = await principals.create_user(system, "alice", principals.ALLOW_ALL, deny)
     await call(iam.tag_user, UserName="alice", Tags=tags)
@@ -190,13 +194,15 @@ async def test_each_call_on_a_user_or_role_has_its_tags(system: System, family: 
 
 
 async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system: System) -> None:
-    iam, tags = await principals.operator(system), [{"Key": "kept", "Value": "yes"}]
+    iam = await principals.operator(system)
+    tags = [{"Key": "kept", "Value": "yes"}]
     deny = {**principals.ALLOW_ALL, "Effect": "Deny", "Condition": {"Null": {"aws:ResourceTag/kept": "false"}}}
     key = await principals.create_user(system, "alice", principals.ALLOW_ALL, deny)
     await call(iam.tag_user, UserName="alice", Tags=tags)
     policy = await call(iam.create_policy, PolicyName="p", PolicyDocument=principals.document(DECRYPT), Tags=tags)
     await call(iam.create_open_id_connect_provider, Url="https://kept.example.com", Tags=tags)
-    alice, arn = principals.client(system, "iam", key), f"{principals.ACCOUNT}:oidc-provider/kept.example.com"
+    alice = principals.client(system, "iam", key)
+    arn = f"{principals.ACCOUNT}:oidc-provider/kept.example.com"
     await rejected(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn="https://kept.example.com")
     await call(alice.delete_open_id_connect_provider, OpenIDConnectProviderArn=arn.replace("0", "1"))
     await call(iam.get_open_id_connect_provider, OpenIDConnectProviderArn=arn)
@@ -206,7 +212,8 @@ async def test_a_deny_by_tag_protects_policies_providers_and_access_keys(system:
 
 
 async def test_policies_and_grants_are_bound_to_unique_ids(system: System) -> None:
-    iam, kms = await principals.operator(system), await principals.operator(system, "kms")
+    iam = await principals.operator(system)
+    kms = await principals.operator(system, "kms")
     arn = f"{principals.ACCOUNT}:user/alice"
     first = await principals.create_user(system, "alice")
     unique_id = (await call(iam.get_user, UserName="alice"))["User"]["UserId"]
@@ -216,7 +223,8 @@ async def test_policies_and_grants_are_bound_to_unique_ids(system: System) -> No
     await call(kms.create_grant, KeyId=granted, GranteePrincipal=arn, Operations=["DescribeKey"])
 
     async def check_access(key: Mapping[str, Any]) -> list[bool]:
-        own_kms, sts = principals.client(system, "kms", key), principals.client(system, "sts", key)
+        own_kms = principals.client(system, "kms", key)
+        sts = principals.client(system, "sts", key)
         calls = [
             call(own_kms.describe_key, KeyId=policy_key),
             call(own_kms.describe_key, KeyId=granted),

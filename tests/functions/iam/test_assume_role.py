@@ -51,7 +51,8 @@ async def test_a_session_along_a_chain_has_only_the_transitive_tags_and_an_hour_
     trusted = principals.trust(f"{principals.ACCOUNT}:user/alice", None, *actions)
     first = await principals.create_role(system, "first", trusted, ASSUME)
     condition = {"StringEquals": {"aws:PrincipalTag/team": "risk"}, "Null": {"aws:PrincipalTag/job": "true"}}
-    trusted, tagged = principals.trust(first, None, *actions), {**ALLOW_ALL, "Condition": condition}
+    trusted = principals.trust(first, None, *actions)
+    tagged = {**ALLOW_ALL, "Condition": condition}
     second = await principals.create_role(system, "second", trusted, tagged, MaxSessionDuration=7200)
     tags = [{"Key": "team", "Value": "risk"}, {"Key": "job", "Value": "j1"}]
     chained_sts = principals.client(system, "sts", await assume(alice, first, Tags=tags, TransitiveTagKeys=["team"]))
@@ -122,10 +123,8 @@ async def test_a_key_that_is_for_tls_only_is_used_by_tls_only(system: System) ->
     key_parameter = {"KeyId": await principals.create_key(system, deny)}
     session = (await call(principals.client(system, "sts", key).get_session_token))["Credentials"]
     for credentials in (key, session):
-        by_tls, by_http = (
-            proxied(principals.client(system, "kms", credentials)),
-            principals.client(system, "kms", credentials),
-        )
+        by_tls = proxied(principals.client(system, "kms", credentials))
+        by_http = principals.client(system, "kms", credentials)
         for _ in range(2):
             assert await call(by_tls.generate_data_key, **key_parameter, KeySpec="AES_256")
             assert (await rejected(by_http.generate_data_key, **key_parameter, KeySpec="AES_256"))[
@@ -150,10 +149,8 @@ async def test_a_role_is_for_one_region_and_assumed_by_tls(system: System) -> No
     parameters = {"RoleArn": arn, "RoleSessionName": "session"}
     assert (await rejected(alice.assume_role, **parameters))[0] == "AccessDenied"
     credentials: Mapping[str, Any] = (await call(proxied(alice).assume_role, **parameters))["Credentials"]
-    same_region, other_region = (
-        principals.client(system, "kms", credentials),
-        principals.client(system, "kms", credentials, "us-east-1"),
-    )
+    same_region = principals.client(system, "kms", credentials)
+    other_region = principals.client(system, "kms", credentials, "us-east-1")
     for _ in range(2):
         assert await call(same_region.list_keys)
         assert (await rejected(other_region.list_keys))[0] == "AccessDeniedException"

@@ -157,7 +157,9 @@ def anonymous(number: int, principal: str = "") -> IamCallRecorded:
 
 async def test_a_flood_of_anonymous_calls_is_counted_not_copied() -> None:
     """A count that cannot be written is part of the next one."""
-    clock, written, down = ManualClock(), list[IamCallRecorded](), False
+    clock = ManualClock()
+    written = list[IamCallRecorded]()
+    down = False
 
     async def publish(call: IamCallRecorded) -> None:
         if down:

@@ -57,7 +57,8 @@ async def read_decision(system: System, *args: str) -> str:
 
 async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) -> None:
     assert (await run_json(system, "user", "create", "alice"))["Arn"].endswith(":user/alice")
-    path, policy = tmp_path / "credentials", tmp_path / "policy.json"
+    path = tmp_path / "credentials"
+    policy = tmp_path / "policy.json"
     policy.write_text(principals.document(ALLOW_ALL))
     assert (await run_command(system, "user", "create-key", "alice", "--out", str(tmp_path))).exit_code != 0
     access_key = await run_json(system, "user", "create-key", "alice", "--out", str(path))
@@ -88,7 +89,8 @@ async def test_a_user_is_made_shown_and_deleted(system: System, tmp_path: Path) 
 
 async def test_role_is_created_its_trust_replaced_and_its_sessions_revoked(system: System, tmp_path: Path) -> None:
     key = await principals.create_user(system, "alice")
-    trust, policy = tmp_path / "trust.json", tmp_path / "policy.json"
+    trust = tmp_path / "trust.json"
+    policy = tmp_path / "policy.json"
     trust.write_text(principals.trust("*"))
     wildcard_result = await run_command(system, "role", "create", "reader", "--trust", str(trust))
     assert (wildcard_result.exit_code, "trusts everyone" in " ".join(wildcard_result.output.split())) == (1, True)

@@ -19,7 +19,9 @@ def claims(token: str) -> Any:
 
 def test_a_token_is_printed_or_goes_to_a_private_file(tmp_path: Path) -> None:
     """A claim is JSON, or else text."""
-    sixfold, path, deep = Sixfold(tmp_path / "data"), tmp_path / "token.jwt", "[" * 20_000
+    sixfold = Sixfold(tmp_path / "data")
+    path = tmp_path / "token.jwt"
+    deep = "[" * 20_000
     sixfold.run_ok("issuer", "create-local")
     args = ("identity", "token", "--sub", "alice", "--claim", "level=3", "--claim", f"deep={deep}")
     assert {"sub": "alice", "level": 3, "deep": deep}.items() <= claims(sixfold.run_ok(*args)).items()

@@ -24,7 +24,8 @@ from sixfold_functions.iam import authorization
 from sixfold_functions.iam.directory import Directory, InvalidEntryError, format_policy_arn, format_role_arn
 from sixfold_functions.iam.sts import jwks_fetcher, oidc, sessions
 
-DISCOVERY, KEYS = "/.well-known/openid-configuration", "/keys"
+DISCOVERY = "/.well-known/openid-configuration"
+KEYS = "/keys"
 
 
 @dataclass
@@ -90,7 +91,8 @@ def test_a_definition_that_cannot_be_read_leaves_no_older_one_in_force() -> None
 
 
 def test_request_context_cannot_override_the_principal() -> None:
-    directory, admin = Directory(), format_role_arn("admin")
+    directory = Directory()
+    admin = format_role_arn("admin")
     directory.apply(role({"StringEquals": {"aws:PrincipalArn": admin}}))
     context = {"aws:PrincipalArn": (admin,)}
     caller = authorization.Caller.without_connection(session())
@@ -110,8 +112,10 @@ def test_a_session_ends_with_its_role_whatever_else_allows_it(older: sessions.Se
 @pytest.mark.parametrize(("kind", "final"), [(sessions.USER, False), (sessions.FEDERATED, True)])
 def test_key_policy_can_bypass_the_boundary_of_a_user_but_not_of_its_federated_session(kind: str, final: bool) -> None:
     """Not whom the user let in under another name."""
-    allow_all, list_only = principals.document(ALLOW_ALL), principals.document({**ALLOW_ALL, "Action": "kms:List*"})
-    directory, limit = Directory(), format_policy_arn("limit")
+    allow_all = principals.document(ALLOW_ALL)
+    list_only = principals.document({**ALLOW_ALL, "Action": "kms:List*"})
+    directory = Directory()
+    limit = format_policy_arn("limit")
     event = PolicyChanged(
         entry="policy/limit",
         name="limit",
@@ -154,7 +158,8 @@ async def test_a_provider_without_pinned_keys_opens_roles(site: Site, tmp_path: 
     issuer = issuer_at(site)
     site.publish([issuer.jwk()])
     async with run_kms(buses.BusLocation("embedded:", tmp_path)) as system:
-        iam, sts = await principals.operator(system), principals.client(system, "sts", await system.operator())
+        iam = await principals.operator(system)
+        sts = principals.client(system, "sts", await system.operator())
         response = await call(iam.create_open_id_connect_provider, Url=site.url, ClientIDList=["sixfold"])
         arn = response["OpenIDConnectProviderArn"]
         trust = principals.web_trust(arn, {"StringEquals": {f"{site.url}:sub": "alice"}})
@@ -180,7 +185,8 @@ async def test_a_provider_without_pinned_keys_opens_roles(site: Site, tmp_path: 
 
 
 async def test_unknown_key_ids_cause_one_fetch_a_minute(site: Site) -> None:
-    clock, issuer = ManualClock(), issuer_at(site)
+    clock = ManualClock()
+    issuer = issuer_at(site)
     site.publish([issuer.jwk()], max_age=100_000)
     fetcher = jwks_fetcher.JwksClient(clock)
     await asyncio.gather(*(fetch_key_ids(fetcher, issuer, f"made-up-{number}") for number in range(50)))
@@ -197,7 +203,8 @@ async def test_unknown_key_ids_cause_one_fetch_a_minute(site: Site) -> None:
 
 
 async def test_last_good_keys_are_used_for_an_hour_while_the_issuer_is_unavailable(site: Site) -> None:
-    clock, issuer = ManualClock(), issuer_at(site)
+    clock = ManualClock()
+    issuer = issuer_at(site)
     site.publish([issuer.jwk()])
     fetcher = jwks_fetcher.JwksClient(clock)
     assert await fetch_key_ids(fetcher, issuer) == ["k1"]

@@ -48,7 +48,8 @@ async def test_a_user_may_what_its_groups_allow_as_long_as_it_is_in_them(system:
 
 async def test_a_group_is_deleted_after_all_that_it_has(system: System) -> None:
     iam = await principals.operator(system)
-    group, user = {"GroupName": "developers"}, {"UserName": "alice"}
+    group = {"GroupName": "developers"}
+    user = {"UserName": "alice"}
     created_group = (await call(iam.create_group, **group))["Group"]
     assert created_group["GroupId"].startswith("AGPA")
     assert await rejected(iam.add_user_to_group, **group, **user) == ("NoSuchEntity", 404)
@@ -124,7 +125,8 @@ async def test_a_simulation_needs_permission_for_the_real_path(system: System) -
 
 
 async def test_interrupted_rename_keeps_keys_in_their_groups_and_can_be_repeated(system: System) -> None:
-    iam, key = await principals.operator(system), (await principals.create_user(system, "alice"))["AccessKeyId"]
+    iam = await principals.operator(system)
+    key = (await principals.create_user(system, "alice"))["AccessKeyId"]
     await call(iam.create_group, GroupName="g")
     await call(iam.add_user_to_group, GroupName="g", UserName="alice")
     stored = await read_directory(system.process)
@@ -167,7 +169,8 @@ async def test_a_keys_policy_reaches_a_user_past_its_boundary_and_no_role(system
 
 
 async def test_policy_can_require_a_boundary_for_new_users(system: System) -> None:
-    limit, other = await create_policy(system, "limit", READ_ONLY), await create_policy(system, "other", KEYS)
+    limit = await create_policy(system, "limit", READ_ONLY)
+    other = await create_policy(system, "other", KEYS)
     within = {"StringEquals": {"iam:PermissionsBoundary": limit}}
     actions = ["iam:CreateUser", "iam:PutUserPolicy", "iam:PutUserPermissionsBoundary"]
     making = {"Effect": "Allow", "Action": actions, "Resource": "*", "Condition": within}

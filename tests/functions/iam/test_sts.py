@@ -125,7 +125,8 @@ async def test_s3_clients_get_the_list_of_supported_services(system: System) -> 
 
 
 async def test_a_signature_that_is_not_the_sessions_own_is_rejected(system: System) -> None:
-    credentials, other = await system.assume("payments"), await system.assume("payments")
+    credentials = await system.assume("payments")
+    other = await system.assume("payments")
     wrong: list[tuple[dict[str, str], str]] = [
         ({"secret_access_key": other.secret_access_key}, "SignatureDoesNotMatch"),
         ({"access_key_id": other.access_key_id}, "InvalidClientTokenId"),
@@ -196,7 +197,8 @@ async def test_a_presigned_url_may_sign_more_headers(system: System, signing_clo
 
 async def test_a_presigned_url_is_valid_for_15_minutes(system: System, signing_clock: ShiftedClock) -> None:
     """Whatever it says itself, as at AWS."""
-    client, now_s = await principals.operator(system, "sts"), system.clock.ahead_s
+    client = await principals.operator(system, "sts")
+    now_s = system.clock.ahead_s
     for expires_s, age_s, status in ((60, 870, 200), (3600, 902, 403), (60, -200, 200), (60, -330, 403)):
         signing_clock.ahead_s = now_s - age_s
         outcome = await send(presigned(client, ExpiresIn=expires_s))
@@ -208,7 +210,8 @@ async def test_a_presigned_url_is_valid_for_15_minutes(system: System, signing_c
 
 async def test_a_changed_presigned_url_is_rejected(system: System, signing_clock: ShiftedClock) -> None:
     """Nothing of the URL is in the response, as its session token is a secret."""
-    session, other = await system.assume("payments"), await system.assume("payments")
+    session = await system.assume("payments")
+    other = await system.assume("payments")
 
     def signed_by(**changes: str) -> Any:
         return principals.client(system, "sts", msgspec.structs.replace(session, **changes))

@@ -40,7 +40,8 @@ from sixfold_functions.kms.capability import capability as kms
 from sixfold_functions.pipeline.capability import capability as pipelines
 from sixfold_functions.shared.policy import condition_keys
 
-ACCOUNT, ADDRESS = "000000000000", "127.0.0.1"
+ACCOUNT = "000000000000"
+ADDRESS = "127.0.0.1"
 SERVICES = ("cloudwatch", "codecommit", "codedeploy", "codepipeline", "iam", "kms", "sts")
 TAGS = [{"Key": "tier", "Value": "gold"}]
 EVERYTHING = {"Action": "*", "Resource": "*"}
@@ -74,7 +75,8 @@ class User:
     name: str
 
     def __post_init__(self) -> None:
-        iam, self.url = self.cloud.iam, self.cloud.system.url
+        iam = self.cloud.iam
+        self.url = self.cloud.system.url
         self.entity = iam.create_user(UserName=self.name, Path="/staff/", Tags=[{"Key": "team", "Value": "a"}])["User"]
         key = iam.create_access_key(UserName=self.name)["AccessKey"]
         self.key = (key["AccessKeyId"], key["SecretAccessKey"])
@@ -190,7 +192,8 @@ def list_http_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[Sur
 
 @contextlib.contextmanager
 def open_ssh_surfaces(user: User, arn: str, http: httpx.Client) -> Iterator[list[Surface]]:
-    loop, key = user.cloud.loop, asyncssh.generate_private_key("ssh-ed25519")
+    loop = user.cloud.loop
+    key = asyncssh.generate_private_key("ssh-ed25519")
     user.cloud.iam.upload_ssh_public_key(UserName=user.name, SSHPublicKeyBody=key.export_public_key().decode())
     port = int(http.get("/git-ssh", auth=Signature(*user.key)).json()["url"].rpartition(":")[2])
     options: Json = {"config": None, "username": "git", "known_hosts": None, "client_keys": [key], "agent_path": None}
@@ -309,7 +312,8 @@ def list_effects(name: str, statement: Json, applies: Callable[[Surface], bool])
 
 def read_records(user: User) -> collections.Counter[tuple[str, str, bool]]:
     """Counts the user's audit records by operation, address, and whether the call was denied."""
-    read, arn = functools.partial(user.cloud.loop.call, user.cloud.system.events), user.entity["Arn"]
+    read = functools.partial(user.cloud.loop.call, user.cloud.system.events)
+    arn = user.entity["Arn"]
     calls: list[Any] = read(IamCallRecorded)
     batches: list[Any] = read(KmsCallsRecorded)
     records = [(call.action, call.source_ip, bool(call.error_code)) for call in calls if call.principal == arn]
@@ -320,10 +324,13 @@ def read_records(user: User) -> collections.Counter[tuple[str, str, bool]]:
 
 @pytest.mark.parametrize("scope", ["sample", pytest.param("all", marks=pytest.mark.slow)])
 def test_all_surfaces_give_the_same_verdicts_and_audit_records(cloud: Cloud, arns: dict[str, str], scope: str) -> None:
-    user, repository = User(cloud, scope), arns["repository"]
-    conditions, forms = list(list_condition_cases(user)), list(list_arn_cases(arns))
+    user = User(cloud, scope)
+    repository = arns["repository"]
+    conditions = list(list_condition_cases(user))
+    forms = list(list_arn_cases(arns))
     cases = [*conditions, *forms] if scope == "all" else [*conditions[:2], *forms[:2]]
-    faults, denials = [], collections.Counter[tuple[str, str, bool]]()
+    faults = []
+    denials = collections.Counter[tuple[str, str, bool]]()
     with (
         httpx.Client(base_url=user.url, trust_env=False, timeout=2 * HANG_TIMEOUT_S) as http,
         open_ssh_surfaces(user, repository, http) as ssh_surfaces,
@@ -363,8 +370,11 @@ def build_value(shape: Any, name: str, ids: dict[str, str]) -> Any:
 
 @pytest.mark.slow
 def test_known_and_unknown_ids_get_the_same_denial(cloud: Cloud, arns: dict[str, str]) -> None:
-    user, other, group = User(cloud, "nobody"), User(cloud, "other"), cloud.group()
-    keys, tip = cloud.account.client("kms", "", REGION), cloud.git.get_branch(repositoryName="web", branchName="main")
+    user = User(cloud, "nobody")
+    other = User(cloud, "other")
+    group = cloud.group()
+    keys = cloud.account.client("kms", "", REGION)
+    tip = cloud.git.get_branch(repositoryName="web", branchName="main")
     branch = {"repositoryName": "web", "branchName": "topic"}
     commit = tip["branch"]["commitId"]
     cloud.git.create_branch(**branch, commitId=commit)

@@ -97,7 +97,8 @@ async def test_a_guests_tags_are_seen_by_policies(system: System) -> None:
 async def test_user_cannot_bypass_a_deny_with_a_federated_session(system: System) -> None:
     alice = principals.client(system, "sts", await principals.create_user(system, "alice", ALLOW_ALL))
     deny = {**KEYS, "Effect": "Deny", "Principal": {"AWS": f"{principals.ACCOUNT}:user/alice"}}
-    denied_key, allowed_key = await principals.create_key(system, deny), await principals.create_key(system)
+    denied_key = await principals.create_key(system, deny)
+    allowed_key = await principals.create_key(system)
     kms = principals.client(system, "kms", await federate(alice, Policy=principals.document(ALLOW_ALL)))
     assert await call(kms.describe_key, KeyId=allowed_key)
     assert (await rejected(kms.describe_key, KeyId=denied_key))[0] == "AccessDeniedException"

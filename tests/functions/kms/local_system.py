@@ -166,7 +166,8 @@ async def run_kms(
     place: buses.BusLocation, user_functions: Sequence[AnyFunction] = (), extra_capabilities: Sequence[Capability] = ()
 ) -> AsyncIterator[System]:
     """Runs IAM, KMS and Lambda's API, with `user_functions` and `extra_capabilities`."""
-    capabilities, clock = (LAMBDA, *CAPABILITIES, *extra_capabilities), ShiftedClock()
+    capabilities = (LAMBDA, *CAPABILITIES, *extra_capabilities)
+    clock = ShiftedClock()
     bus = buses.open_bus(place, None if place.is_kafka else clock)
     async with run_system(capabilities, place.data_dir, functions=user_functions, clock=clock, bus=bus) as running:
         running.process.clock_guard.observe()

@@ -63,7 +63,8 @@ class Audited:
     async def add_calls(self, rng: random.Random, records: int, padding_chars: int = 100) -> None:
         """Publishes records of one or several calls, and waits for their checkpoints."""
         for _ in range(records):
-            chain, first = rng.choice(CHAINS), len(self.expected)
+            chain = rng.choice(CHAINS)
+            first = len(self.expected)
             for number in range(first, first + rng.randint(1, 4)):
                 call = {
                     "eventName": "ListKeys",
@@ -126,7 +127,8 @@ async def audited(tmp_path: Path) -> AsyncIterator[Audited]:
 @contextlib.contextmanager
 def fail_once(audited: Audited, step: int) -> Iterator[list[int]]:
     """Makes one write of the archiver fail: an even `step` before its effect, an odd one after it."""
-    steps, failures = itertools.count(), []
+    steps = itertools.count()
+    failures = []
 
     def reach_step() -> None:
         if next(steps) == step:
@@ -163,7 +165,8 @@ async def test_a_failure_at_any_step_loses_no_entry(
     bus_location: buses.BusLocation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archiver, "RECENT_RECORDS", 2)
-    rng, cold = random.Random(1), bus_location.data_dir / "cold"
+    rng = random.Random(1)
+    cold = bus_location.data_dir / "cold"
     cold.mkdir()
     async with open_audited(bus_location) as audited:
         for step in range(8):  # a file, an event and two deletions
@@ -193,7 +196,8 @@ async def test_each_changed_missing_or_reordered_segment_is_named(audited: Audit
     rng = random.Random(2)
     await audited.add_calls(rng, 40)
     await audited.archive_all()
-    part, paths = await audited.read(), sorted(audited.directory.iterdir())
+    part = await audited.read()
+    paths = sorted(audited.directory.iterdir())
     contents = [path.read_bytes() for path in paths]
     assert len(paths) >= 4
     assert not any(inventory.is_excluded(name) for name in (trail.DIRECTORY, f"{trail.DIRECTORY}/{paths[0].name}"))
@@ -294,8 +298,12 @@ async def archiving(tmp_path: Path) -> AsyncIterator[Audited]:
 async def test_the_system_archives_without_configuration_and_commands_read_the_archive(
     archiving: Audited, tmp_path: Path
 ) -> None:
-    audited, sixfold, rng = archiving, Sixfold(tmp_path / "data"), random.Random(5)
-    saved, proof, cold = tmp_path / "saved.txt", tmp_path / "proof.json", tmp_path / "cold"
+    audited = archiving
+    sixfold = Sixfold(tmp_path / "data")
+    rng = random.Random(5)
+    saved = tmp_path / "saved.txt"
+    proof = tmp_path / "proof.json"
+    cold = tmp_path / "cold"
 
     async def run(*args: object, exit_code: int = 0) -> str:
         result = await asyncio.to_thread(sixfold.run, "audit", *map(str, args))
@@ -332,7 +340,8 @@ async def test_the_system_archives_without_configuration_and_commands_read_the_a
 
 
 async def test_records_that_this_version_cannot_fully_read_are_kept(audited: Audited, tmp_path: Path) -> None:
-    bus, rng = audited.process.require_bus(), random.Random(1)
+    bus = audited.process.require_bus()
+    rng = random.Random(1)
     audited.expected.append(entries.build_entry(CHAINS[0], {"eventName": "ListKeys", "eventID": "newer"}))
     newer = releases.to_next_version(audited.expected[0])
     records = [

@@ -19,7 +19,8 @@ SIGNING: dict[str, Any] = {"KeySpec": "RSA_2048", "KeyUsage": "SIGN_VERIFY"}
 PSS: dict[str, Any] = {"Message": b"m", "SigningAlgorithm": "RSASSA_PSS_SHA_256"}
 
 
-DAYS, LOCKOUT = "PendingWindowInDays", "BypassPolicyLockoutSafetyCheck"
+DAYS = "PendingWindowInDays"
+LOCKOUT = "BypassPolicyLockoutSafetyCheck"
 CONSTRAINTS = {"EncryptionContextSubset": {"a": "b"}}
 
 
@@ -49,7 +50,8 @@ def test_deny_applies_to_explicit_and_default_parameters(
 
 def test_grant_permission_for_aws_resources_does_not_allow_direct_grants() -> None:
     """AWS's console writes it into key policies."""
-    kms, condition = Kms(), {"Bool": {"kms:GrantIsForAWSResource": "true"}}
+    kms = Kms()
+    condition = {"Bool": {"kms:GrantIsForAWSResource": "true"}}
     key = kms.key(Policy=policy(statement("Allow", f"{ROLE}/r", Condition=condition)))
     assert kms.rejected("CreateGrant", caller("r", SILENT), KeyId=key, **GRANT) == "AccessDeniedException"
 
@@ -57,7 +59,8 @@ def test_grant_permission_for_aws_resources_does_not_allow_direct_grants() -> No
 def test_policy_can_test_the_key_spec() -> None:
     kms = Kms()
     deny = statement("Deny", f"{ROLE}/r", Condition={"StringNotEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}})
-    key, other = kms.key(Policy=policy(deny)), kms.key(Policy=policy(deny), **SIGNING)
+    key = kms.key(Policy=policy(deny))
+    other = kms.key(Policy=policy(deny), **SIGNING)
     kms("DescribeKey", CALLER, KeyId=key)
     assert kms.rejected("DescribeKey", CALLER, KeyId=other) == "AccessDeniedException"
 
@@ -73,7 +76,8 @@ def test_every_kms_condition_key_is_set_by_some_call() -> None:
 def test_policy_can_restrict_re_encryption_to_the_same_key() -> None:
     kms = Kms()
     deny = statement("Deny", f"{ROLE}/r", "kms:ReEncrypt*", Condition={"Bool": {"kms:ReEncryptOnSameKey": "false"}})
-    key, other = kms.key(Policy=policy(deny)), kms.key()
+    key = kms.key(Policy=policy(deny))
+    other = kms.key()
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
     kms("ReEncrypt", CALLER, CiphertextBlob=sealed, DestinationKeyId=key, DestinationEncryptionContext={"a": "b"})
     for source in ({}, {"SourceKeyId": key}):
@@ -110,7 +114,8 @@ def test_changing_an_alias_needs_permission_on_the_alias(barred: str, rejected: 
     principal = dataclasses.replace(
         caller("r"), authorize=lambda _, resource, context: DENIED if barred in resource else ALLOWED
     )
-    key, other = kms.key(), kms.key()
+    key = kms.key()
+    other = kms.key()
     for operation, target in (
         ("CreateAlias", {"TargetKeyId": key}),
         ("UpdateAlias", {"TargetKeyId": other}),
@@ -122,7 +127,8 @@ def test_changing_an_alias_needs_permission_on_the_alias(barred: str, rejected: 
         kms(operation, None if rejected else principal, **call)
 
 
-SERVICE, BUCKET = "s3.amazonaws.com", "arn:aws:s3:::bucket"
+SERVICE = "s3.amazonaws.com"
+BUCKET = "arn:aws:s3:::bucket"
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,8 @@ def test_consistency_proof_is_valid_for_its_two_trees_only() -> None:
         leaves = LEAVES[:size]
         root = merkle.compute_root(leaves)
         for first in range(1, size):
-            old, proof = merkle.compute_root(leaves[:first]), merkle.prove_consistency(leaves, first)
+            old = merkle.compute_root(leaves[:first])
+            proof = merkle.prove_consistency(leaves, first)
             assert merkle.verify_consistency(first, old, size, root, proof)
             for position in range(first):
                 forged = [*leaves[:position], merkle.hash_leaf(b"forged"), *leaves[position + 1 :]]
@@ -190,7 +191,8 @@ async def test_every_call_is_covered_by_a_checkpoint_also_after_a_restart(tmp_pa
         session = await system.operator()
         async with system.client(session) as client:
             data_key = await client.generate_data_key("alias/payments", {})
-        first, verifier = await wait_for_checkpoints(system, "GenerateDataKey"), await get_verifier(system)
+        first = await wait_for_checkpoints(system, "GenerateDataKey")
+        verifier = await get_verifier(system)
         key.write_text(await sixfold("key"))
         saved.write_text(await sixfold("checkpoints"))
         assert checkpoints.parse_verifier(key.read_text()) == verifier

@@ -77,7 +77,8 @@ async def test_data_key_is_written_only_to_the_requested_file(sixfold: Sixfold, 
             write_secret(tmp_path, "token", system.token()),
             *(tmp_path / name for name in "abc"),
         )
-        role, context = ("--role", "payments", "--token-file", token), ("--context", "topic=payments")
+        role = ("--role", "payments", "--token-file", token)
+        context = ("--context", "topic=payments")
         data_key = await run_json(
             "kms", "data-key", "--key", "alias/a", *role, *context, "--out", str(first), "--blob", str(blob)
         )

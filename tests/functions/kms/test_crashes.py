@@ -34,7 +34,8 @@ from sixfold_functions.iam.sts.service import StsService
 from sixfold_functions.kms.audit import entries
 from sixfold_functions.kms.client import DataKey, KmsClient, ReplyTimeoutError
 
-KILLS, KILLS_KAFKA = 4, 2
+KILLS = 4
+KILLS_KAFKA = 2
 CHECKPOINT_APP = str(Path(__file__).with_name("checkpoint_app.py"))
 SERVING = "kms.serve", "kms.record-calls", "test.checkpoint"
 DEADLINE_S = 60.0
@@ -131,7 +132,8 @@ async def wait_for_more_keys(
     await eventually(has_enough, "data keys are issued", DEADLINE_S)
 
 
-GATEWAY_KILLS, RESPONSES_PER_KILL = 2, 10
+GATEWAY_KILLS = 2
+RESPONSES_PER_KILL = 10
 
 
 async def encrypt_until(client: Any, key: str, request_ids: set[str], stop: asyncio.Event) -> None:
@@ -155,7 +157,8 @@ async def test_every_response_of_a_killed_gateway_is_in_the_trail(bus_location: 
     system = build_system(bus_location, bus, f"http://127.0.0.1:{port}")
     worker = await start(bus_location, "kms.serve", "kms.record-uses")
     gateway = await start(bus_location, "gateway", "--port", port)
-    stop, request_ids = asyncio.Event(), set[str]()
+    stop = asyncio.Event()
+    request_ids = set[str]()
     try:
         kms = principals.client(system, "kms", {"AccessKeyId": "bootstrap", "SecretAccessKey": token}, "local")
         key = await eventually(lambda: try_create_key(kms), "a key is made", DEADLINE_S) or ""

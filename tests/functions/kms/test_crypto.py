@@ -24,7 +24,8 @@ from sixfold_functions.kms.crypto import asymmetric, ciphertext, encryption_cont
 from sixfold_functions.kms.crypto.ciphertext import kbkdf
 
 VECTORS = json.loads((Path(__file__).parent / "blob_v1_vectors.json").read_text())
-KEY, VERSION = bytes(range(32)), bytes(range(100, 116))
+KEY = bytes(range(32))
+VERSION = bytes(range(100, 116))
 CONTEXT = {"topic": "payments", "tenant": "acme"}
 BLOB = ciphertext.seal(KEY, VERSION, b"p" * 32, CONTEXT, lambda count: bytes(range(50, 50 + count)))
 
@@ -93,7 +94,8 @@ class VectorKms(Kms):
         try:
             return self(operation, **parameters)
         except AwsError as rejected:
-            code, message = rejected.code, rejected.message
+            code = rejected.code
+            message = rejected.message
         assert code == rejection
         assert not message or code == "ValidationException"
         return None
@@ -135,7 +137,8 @@ SIGNATURES = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("file", "spec", "algorithm"), SIGNATURES, ids=[row[0] for row in SIGNATURES])
 def test_verify_accepts_only_valid_signatures(file: str, spec: str, algorithm: str) -> None:
-    kms, results = VectorKms(), set()
+    kms = VectorKms()
+    results = set()
     for case in published_vectors.wycheproof("Signature", file):
         if case.test.get("ctx") or "IncorrectPublicKeyLength" in case.test["flags"]:
             continue  # the API has no context; a key ring has no public key but those that were made with private ones
@@ -158,7 +161,8 @@ OAEP = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("file", "spec", "algorithm"), OAEP, ids=[row[0] for row in OAEP])
 def test_decrypt_accepts_only_valid_ciphertexts(file: str, spec: str, algorithm: str) -> None:
-    kms, count = VectorKms(), 0
+    kms = VectorKms()
+    count = 0
     for case in published_vectors.wycheproof("Cipher", file):
         if case.test.get("label"):
             continue

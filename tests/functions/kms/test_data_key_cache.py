@@ -24,8 +24,10 @@ class FakeKeyService:
     """A key service of one caller that counts its requests, and replies when its gate is open."""
 
     def __init__(self, caller: str = "alice", *, rejects: bool = False) -> None:
-        self.caller, self.rejects = caller, rejects
-        self.generated, self.decrypted = 0, 0
+        self.caller = caller
+        self.rejects = rejects
+        self.generated = 0
+        self.decrypted = 0
         self.gate: asyncio.Event | None = None
 
     async def generate_data_key(
@@ -54,7 +56,8 @@ def make_cache(**limits: Any) -> data_key_cache.DataKeyCache:
 
 
 async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
-    cache, service = make_cache(uses_max=3), FakeKeyService()
+    cache = make_cache(uses_max=3)
+    service = FakeKeyService()
     keys = [await cache.get_encryption_key(service, KEY, CONTEXT, 10) for _ in range(3)]
     assert (len({data_key.plaintext for data_key in keys}), service.generated, len(cache)) == (1, 1, 0)
     assert (await cache.get_encryption_key(service, KEY, CONTEXT, 10)).plaintext != keys[0].plaintext
@@ -63,8 +66,11 @@ async def test_a_data_key_encrypts_as_many_messages_as_it_may() -> None:
 
 
 async def test_the_key_of_a_slow_request_expires_before_keys_that_arrived_earlier() -> None:
-    clock, slow, fast = ManualClock(), FakeKeyService(), FakeKeyService()
-    cache, slow.gate = data_key_cache.DataKeyCache(clock=clock), asyncio.Event()
+    clock = ManualClock()
+    slow = FakeKeyService()
+    fast = FakeKeyService()
+    cache = data_key_cache.DataKeyCache(clock=clock)
+    slow.gate = asyncio.Event()
     first = asyncio.create_task(cache.get_decryption_key(slow, b"first", CONTEXT))
     await eventually(lambda: slow.decrypted, "the first request has started")
     clock.advance(30)
@@ -78,7 +84,8 @@ async def test_the_key_of_a_slow_request_expires_before_keys_that_arrived_earlie
 
 
 async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
-    cache, service = make_cache(bytes_max=100), FakeKeyService()
+    cache = make_cache(bytes_max=100)
+    service = FakeKeyService()
     first = await cache.get_encryption_key(service, KEY, CONTEXT, 60)
     assert await cache.get_encryption_key(service, KEY, CONTEXT, 40) == first
     second = await cache.get_encryption_key(service, KEY, CONTEXT, 1)
@@ -90,7 +97,8 @@ async def test_a_data_key_encrypts_as_many_bytes_as_it_may() -> None:
 
 
 async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> None:
-    clock, service = ManualClock(), FakeKeyService()
+    clock = ManualClock()
+    service = FakeKeyService()
     cache = data_key_cache.DataKeyCache(clock=clock, limits=data_key_cache.Limits(age_max_s=60.0))
     key = await cache.get_encryption_key(service, KEY, CONTEXT, 1)
     await cache.get_decryption_key(service, key.ciphertext_blob, CONTEXT)
@@ -107,7 +115,8 @@ async def test_a_data_key_that_is_too_old_neither_encrypts_nor_decrypts() -> Non
 
 async def test_callers_keys_and_contexts_share_nothing() -> None:
     cache = make_cache()
-    alice, mallory = FakeKeyService(), FakeKeyService("mallory", rejects=True)
+    alice = FakeKeyService()
+    mallory = FakeKeyService("mallory", rejects=True)
     key = await cache.get_encryption_key(alice, KEY, CONTEXT, 1)
     assert await cache.get_decryption_key(alice, key.ciphertext_blob, CONTEXT) == key.plaintext
     with pytest.raises(PermissionError):
@@ -125,7 +134,8 @@ async def test_callers_keys_and_contexts_share_nothing() -> None:
 
 
 async def test_callers_that_wait_for_one_request_share_its_failure() -> None:
-    cache, service = make_cache(), FakeKeyService(rejects=True)
+    cache = make_cache()
+    service = FakeKeyService(rejects=True)
     service.gate = asyncio.Event()
     callers = [asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT)) for _ in range(20)]
     await asyncio.sleep(0)
@@ -135,12 +145,14 @@ async def test_callers_that_wait_for_one_request_share_its_failure() -> None:
 
 
 async def test_rejection_is_not_cached_and_a_cancellation_does_not_fail_waiters() -> None:
-    cache, service = make_cache(), FakeKeyService(rejects=True)
+    cache = make_cache()
+    service = FakeKeyService(rejects=True)
     for _ in range(2):
         with pytest.raises(PermissionError):
             await cache.get_decryption_key(service, b"blob of k", CONTEXT)
     assert service.decrypted == 2
-    service.rejects, service.gate = False, asyncio.Event()
+    service.rejects = False
+    service.gate = asyncio.Event()
     first = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
     second = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
     cancelled = asyncio.create_task(cache.get_decryption_key(service, b"blob of k", CONTEXT))
@@ -154,7 +166,8 @@ async def test_rejection_is_not_cached_and_a_cancellation_does_not_fail_waiters(
 
 
 async def test_threads_and_tasks_share_a_cache_and_lose_no_use() -> None:
-    cache, service = make_cache(uses_max=100), FakeKeyService()
+    cache = make_cache(uses_max=100)
+    service = FakeKeyService()
 
     async def use() -> list[data_key_cache.DataKey]:
         return await asyncio.gather(*(cache.get_encryption_key(service, KEY, CONTEXT, 1) for _ in range(1000)))
@@ -165,7 +178,8 @@ async def test_threads_and_tasks_share_a_cache_and_lose_no_use() -> None:
 
 
 async def test_least_recently_used_key_is_evicted() -> None:
-    cache, service = make_cache(entries_max=2), FakeKeyService()
+    cache = make_cache(entries_max=2)
+    service = FakeKeyService()
     first_key = await cache.get_encryption_key(service, "1", CONTEXT, 1)
     await cache.get_encryption_key(service, "2", CONTEXT, 1)
     assert await cache.get_encryption_key(service, "1", CONTEXT, 1) == first_key

@@ -87,7 +87,8 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
             await client.create_key(alias="alias/kept")
             surviving_key = await client.generate_data_key("alias/kept", CONTEXT)
             doomed_key = await client.generate_data_key("alias/doomed", CONTEXT)
-        keys, domain = await get_live_keys(system), vault.Vault(tmp_path, system.clock).get_domain_keys()
+        keys = await get_live_keys(system)
+        domain = vault.Vault(tmp_path, system.clock).get_domain_keys()
         material = key_store.unwrap(domain, keys[doomed], keys[doomed].current_version)
         contexts = [key_store._build_context(key.key_id, version) for key in keys.values() for version in key.versions]
         raw = [b"".join(read_files(place.data_dir, but=set()).values())]
@@ -113,7 +114,8 @@ async def test_a_deleted_key_cannot_be_restored_from_the_log(tmp_path: Path, mon
                 await client.decrypt(doomed_key.ciphertext_blob, CONTEXT)
         raw.append(b"".join(read_files(place.data_dir, but=set()).values()))
         raw += [record.value or b"" for record in await system.records("kms.keys")]
-        root, seal = root_key.open_root(system.data_dir), root_key.load(system.data_dir).seal
+        root = root_key.open_root(system.data_dir)
+        seal = root_key.load(system.data_dir).seal
         seal.open(UnsealSecret())
         everything = b"".join([*raw[1:], doomed_key.ciphertext_blob])
         derived = [root.derive(name) for name in ("sts", "session", "domain 1")]
@@ -144,7 +146,9 @@ def _rotation_state(**changes: Any) -> epochs.RotationState:
 
 def test_epoch_starts_after_a_deletion_and_the_old_one_ends_when_unused() -> None:
     """None starts while an earlier one lives, none ends within the grace."""
-    root, clear, new_key = file_format.new(os.urandom), PlaintextHeader(), bytes(32)
+    root = file_format.new(os.urandom)
+    clear = PlaintextHeader()
+    new_key = bytes(32)
     assert epochs.compute_next_rotation_step(root, clear, _rotation_state(), new_key) == (root, clear)
     started, after = epochs.compute_next_rotation_step(root, clear, _rotation_state(lost_epoch=1), new_key)
     assert (started.epochs, after.epoch, after.epoch_since_ms) == ({**root.epochs, 2: new_key}, 2, NOW_MS)
@@ -185,7 +189,8 @@ def test_material_is_rewrapped_once_and_undecryptable_material_is_skipped() -> N
 
 async def test_two_processes_start_only_one_epoch(tmp_path: Path) -> None:
     root_key.ensure(tmp_path)
-    root, kms = root_key.open_root(tmp_path), Kms()
+    root = root_key.open_root(tmp_path)
+    kms = Kms()
     kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, DOMAIN.epoch))
     domain = file_format.DomainKeys(root.epochs[1], root.id)
     headers = await asyncio.gather(

@@ -120,7 +120,8 @@ async def wait_for_records(system: System, topic: str, count: int) -> list[Recor
 
 async def test_only_authorized_roles_can_read_the_field(system: System, tmp_path: Path) -> None:
     """One data key and one decryption serve all events."""
-    cashier, packer = build_process(system, "cashier", tmp_path), build_process(system, "packer", tmp_path)
+    cashier = build_process(system, "cashier", tmp_path)
+    packer = build_process(system, "packer", tmp_path)
     orders = [OrderPlaced(order_id=str(number), card=f"{CARD} {number}") for number in range(20)]
     await publish(cashier, *orders)
     async with run_workers(cashier, [charge]):
@@ -249,7 +250,8 @@ async def test_every_publisher_encrypts_and_a_replay_gives_the_same_output(tmp_p
 async def test_session_is_used_until_it_expires_while_the_gateway_is_unavailable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    clock, connect_error = ShiftedClock(), httpx.ConnectError("away")
+    clock = ShiftedClock()
+    connect_error = httpx.ConnectError("away")
     keys = field_encryption.RoleKeys(mock.Mock(clock=clock), field_encryption.Settings())
     session = mock.Mock(expires_at_s=clock.now() + 200)
     monkeypatch.setattr(keys, "_create_session", mock.AsyncMock(side_effect=[session, connect_error, connect_error]))

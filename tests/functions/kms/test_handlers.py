@@ -188,7 +188,8 @@ async def test_a_new_key_is_named_if_its_alias_gets_no_reply(system: System) -> 
 
 async def test_a_reply_from_the_time_of_a_bus_error_arrives(system: System, monkeypatch: pytest.MonkeyPatch) -> None:
     credentials = await system.assume("payments", team="risk")
-    bus, broken = mock.Mock(wraps=system.bus), mock.AsyncMock()
+    bus = mock.Mock(wraps=system.bus)
+    broken = mock.AsyncMock()
 
     async def fail(**_: Any) -> None:
         [request] = await eventually(lambda: read_requests(system, credentials), "a request") or []
@@ -206,10 +207,8 @@ async def test_a_change_that_is_not_committed_is_seen_only_by_later_requests_of_
     engine = await system.process.resources.get(open_engine)
     key_id = (await system.create_key("alias/committed")).rpartition("/")[2]
     alias = AliasChanged(entry="alias/dropped", alias="alias/dropped", key_id=key_id, changed_at_ms=0, created_at_ms=0)
-    request, caller = (
-        routes.build_request("1", "DeleteAlias"),
-        engine.build_caller(engine.create_operator_session("test")),
-    )
+    request = routes.build_request("1", "DeleteAlias")
+    caller = engine.build_caller(engine.create_operator_session("test"))
     assert (await engine.perform(request, {"AliasName": alias.alias}, caller, [alias])).changes
     assert alias.alias not in engine.key_store.get_region("local").aliases
 

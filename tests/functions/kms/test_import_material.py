@@ -17,7 +17,8 @@ from sixfold_functions.kms.crypto import asymmetric, ciphertext
 from sixfold_functions.kms.operations import import_material, keys
 
 NO_EXPIRY: dict[str, Any] = {"ExpirationModel": "KEY_MATERIAL_DOES_NOT_EXPIRE"}
-MATERIAL, OTHER = b"m" * 32, b"o" * 32
+MATERIAL = b"m" * 32
+OTHER = b"o" * 32
 
 
 def wrap_material(parameters: Mapping[str, Any], algorithm: str, material: bytes) -> bytes:
@@ -141,8 +142,10 @@ def test_private_keys_are_imported_into_keys_of_their_own_spec(spec: str, algori
 
 def test_a_token_is_good_for_its_key_and_its_day() -> None:
     kms = Kms()
-    key, other = kms.key(Origin="EXTERNAL"), kms.key(Origin="EXTERNAL")
-    request, other_request = build_import(kms, key, MATERIAL), build_import(kms, other, MATERIAL)
+    key = kms.key(Origin="EXTERNAL")
+    other = kms.key(Origin="EXTERNAL")
+    request = build_import(kms, key, MATERIAL)
+    other_request = build_import(kms, other, MATERIAL)
     changed = bytes([*request["ImportToken"][:-1], request["ImportToken"][-1] ^ 1])
     for wrong, code in (
         ({"KeyId": other}, "InvalidImportTokenException"),
@@ -186,7 +189,8 @@ def test_recorded_import_cannot_be_decrypted_after_its_domain_key_is_destroyed()
     recorded = build_import(kms, key, MATERIAL)
     kms("ImportKeyMaterial", **recorded, **NO_EXPIRY)
     stored_key = kms.store.get_region("local").keys[key]
-    arn, loader = key_store.format_key_arn(stored_key), asymmetric.PrivateKeyCache()
+    arn = key_store.format_key_arn(stored_key)
+    loader = asymmetric.PrivateKeyCache()
     parameters = import_material.decrypt_token(DOMAIN, arn, recorded["ImportToken"], NOW_MS)
     assert import_material.unwrap_material(parameters, loader, recorded["EncryptedKeyMaterial"]) == MATERIAL, (
         "the attack works before"

@@ -12,7 +12,9 @@ from tests.functions.kms.test_operations import ALLOWED, DAY_MS, SILENT, Kms, ca
 from sixfold_functions.kms.key_store import KeyStore
 from sixfold_functions.kms.operations import lifecycle
 
-NORTH, WEST, EAST = "eu-north-1", "us-west-2", "ap-east-1"
+NORTH = "eu-north-1"
+WEST = "us-west-2"
+EAST = "ap-east-1"
 
 
 def describe(kms: Kms, key: str) -> dict[str, Any]:
@@ -110,7 +112,8 @@ def test_a_new_replica_gets_no_grant_or_alias_of_a_deleted_one_after_compaction(
     west("CreateAlias", AliasName="alias/old", TargetKeyId=key)
     west("CreateGrant", KeyId=key, GranteePrincipal="arn:aws:iam::000000000000:role/r", Operations=["Decrypt"])
     west("ScheduleKeyDeletion", KeyId=key, PendingWindowInDays=7)
-    region, restarted = west.store.get_region(WEST), KeyStore()
+    region = west.store.get_region(WEST)
+    restarted = KeyStore()
     records: list[Any] = [*region.aliases.values(), *region.grants[key].values()]
     north.now_ms += 7 * DAY_MS
     records += north.run_maintenance()

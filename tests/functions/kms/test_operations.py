@@ -25,7 +25,8 @@ from sixfold_functions.shared.root_key import file_format
 NOW_MS = 1_790_000_000_000
 DAY_MS = lifecycle.DAY_MS
 DOMAIN = file_format.DomainKeys(b"d" * 32, "00" * 8)
-ALLOWED, SILENT = document.Verdict(True, "a statement"), document.Verdict(False, "implicit")
+ALLOWED = document.Verdict(True, "a statement")
+SILENT = document.Verdict(False, "implicit")
 DENIED = document.Verdict(False, "a denial", denied=True)
 ROLE = "arn:aws:iam::000000000000:role"
 
@@ -159,7 +160,8 @@ def test_a_key_is_rotated_when_its_period_is_over_and_opens_all_that_it_sealed()
 
 def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_context_only() -> None:
     """Up to the limit of rotations on demand."""
-    kms, sealed = Kms(), []
+    kms = Kms()
+    sealed = []
     key = kms.key()
     for number in range(lifecycle.ON_DEMAND_MAX):
         sealed.append(kms("Encrypt", KeyId=key, Plaintext=b"%d" % number, EncryptionContext={"n": str(number)}))
@@ -176,7 +178,8 @@ def test_however_often_a_key_is_rotated_each_old_ciphertext_opens_with_its_conte
 
 def test_a_key_is_destroyed_after_its_waiting_period_with_its_aliases_and_grants() -> None:
     kms = Kms()
-    key, other = kms.key(), kms.key()
+    key = kms.key()
+    other = kms.key()
     kms("CreateAlias", AliasName="alias/a", TargetKeyId=key)
     kms("CreateGrant", KeyId=key, GranteePrincipal=f"{ROLE}/r", Operations=["Decrypt"])
     sealed = kms("Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
@@ -209,7 +212,8 @@ def test_an_rsa_ciphertext_that_looks_like_a_symmetric_one_has_no_material_id(mo
 
 def test_a_key_has_at_most_fifty_aliases() -> None:
     kms = Kms()
-    full, other = kms.key(), kms.key()
+    full = kms.key()
+    other = kms.key()
     for number in range(51):
         kms("CreateAlias", AliasName=f"alias/{number}", TargetKeyId=full if number else other)
     assert kms.rejected("CreateAlias", AliasName="alias/new", TargetKeyId=full) == "LimitExceededException"
@@ -230,7 +234,8 @@ DELEGATIONS: list[tuple[dict[str, Any], bool]] = [
 @pytest.mark.parametrize(("requested", "is_allowed"), DELEGATIONS)
 def test_delegated_grant_cannot_allow_more_than_its_parent(requested: dict[str, Any], is_allowed: bool) -> None:
     kms = Kms()
-    key, risk = kms.key(), caller("risk", SILENT)
+    key = kms.key()
+    risk = caller("risk", SILENT)
     parent_constraints: dict[str, Any] = {"Constraints": {"EncryptionContextSubset": {"topic": "a"}}}
     kms(
         "CreateGrant",
@@ -337,7 +342,8 @@ def test_a_denial_is_stronger_than_a_grant() -> None:
 
 
 def test_a_grant_is_retired_by_its_token_and_is_another_one_unless_it_has_a_name() -> None:
-    kms, retirer = Kms(), caller("audit", SILENT)
+    kms = Kms()
+    retirer = caller("audit", SILENT)
     key = kms.key()
     granted: dict[str, Any] = {"KeyId": key, "GranteePrincipal": f"{ROLE}/risk", "RetiringPrincipal": f"{ROLE}/audit"}
     named_grant, first, second = (
@@ -361,7 +367,8 @@ def test_region_name_cannot_collide_with_other_record_keys() -> None:
 
 def test_decision_is_cached_unless_conditional_or_changed() -> None:
     checks: list[Any] = []
-    kms, principal = Kms(), recording_caller(checks, SILENT)
+    kms = Kms()
+    principal = recording_caller(checks, SILENT)
     use = statement("Allow", f"{ROLE}/r", "kms:Encrypt")
     key = kms.key(Policy=policy(use))
     first, second = ({"KeyId": key, "Plaintext": b"p", "EncryptionContext": {"topic": topic}} for topic in "ab")
@@ -381,7 +388,8 @@ def test_decision_is_cached_unless_conditional_or_changed() -> None:
 
 def test_dry_run_can_check_permission_without_a_ciphertext() -> None:
     kms = Kms()
-    key, other = kms.key(), kms.key()
+    key = kms.key()
+    other = kms.key()
     dry: dict[str, Any] = {"DryRun": True, "DryRunModifiers": ["IGNORE_CIPHERTEXT"]}
     assert kms.rejected("Decrypt", KeyId=key, **dry) == "DryRunOperationException"
     assert kms.rejected("Decrypt", caller("r", SILENT), KeyId=key, **dry) == "AccessDeniedException"
@@ -393,7 +401,8 @@ def test_dry_run_can_check_permission_without_a_ciphertext() -> None:
 
 
 def test_decapsulating_needs_its_own_permission_and_an_enabled_key() -> None:
-    kms, principal = Kms(), caller("r", SILENT)
+    kms = Kms()
+    principal = caller("r", SILENT)
     key = kms.key(KeySpec="ML_KEM_1024", KeyUsage="ENCAPSULATE_DECAPSULATE")
     key_parameters: dict[str, Any] = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
     assert kms.rejected("Encapsulate", principal, **key_parameters) == "AccessDeniedException"

@@ -44,7 +44,8 @@ async def test_every_call_is_in_the_trail_without_its_payload(system: System) ->
 
 @pytest.mark.parametrize("spec", ["RSA_2048", "ECC_NIST_P256"])
 async def test_a_key_pair_comes_with_its_private_half_encrypted(system: System, spec: str) -> None:
-    kms, key = await operator(system, "local"), await system.create_key(f"alias/{spec}")
+    kms = await operator(system, "local")
+    key = await system.create_key(f"alias/{spec}")
     pair = await kms("generate_data_key_pair", KeyId=key, KeyPairSpec=spec, EncryptionContext=CONTEXT)
     decrypted = await kms("decrypt", CiphertextBlob=pair["PrivateKeyCiphertextBlob"], EncryptionContext=CONTEXT)
     assert decrypted["Plaintext"] == pair["PrivateKeyPlaintext"]
@@ -62,7 +63,9 @@ async def test_a_mac_is_valid_only_for_its_message(system: System) -> None:
 
 
 async def test_imported_material_ends_at_its_time_and_is_in_no_topic(system: System) -> None:
-    kms, material, algorithm = await operator(system), os.urandom(32), "RSA_AES_KEY_WRAP_SHA_256"
+    kms = await operator(system)
+    material = os.urandom(32)
+    algorithm = "RSA_AES_KEY_WRAP_SHA_256"
     key = {"KeyId": (await kms("create_key", Origin="EXTERNAL"))["KeyMetadata"]["KeyId"]}
     until = datetime.datetime.fromtimestamp(int(system.clock.now()) + 9 * 86_400, datetime.UTC)
     import_parameters = await kms(

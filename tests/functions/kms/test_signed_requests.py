@@ -153,7 +153,8 @@ def test_an_odd_request_is_rejected_by_name(key_request: KeyRequested, code: str
 
 def test_wrapped_material_cannot_be_moved_to_another_key() -> None:
     kms = Kms()
-    one, two = kms.stored_key(), kms.stored_key()
+    one = kms.stored_key()
+    two = kms.stored_key()
     stolen = {two.current_version: one.versions[one.current_version]}
     kms.store.apply(msgspec.structs.replace(two, versions=stolen))
     assert kms.rejected("Encrypt", KeyId=two.key_id, Plaintext=b"x") == "KMSInternalException"

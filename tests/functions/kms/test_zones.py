@@ -80,7 +80,9 @@ def test_incomplete_settings_of_a_zone_are_rejected(
 async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_with_the_secret(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, other, secret = tmp_path / "a", tmp_path / "b", tmp_path / "secret"
+    home = tmp_path / "a"
+    other = tmp_path / "b"
+    secret = tmp_path / "secret"
     monkeypatch.setenv("SIXFOLD_ZONE", "b")
     monkeypatch.setenv(zones.SECRET_FILE, str(secret))
     zones.prepare()
@@ -114,7 +116,8 @@ async def test_a_zone_gets_root_key_and_credential_from_the_home_gateway_only_wi
 
 
 def test_a_recorded_exchange_shows_no_secret_and_cannot_be_used_again(tmp_path: Path) -> None:
-    home, other = tmp_path / "a", tmp_path / "b"
+    home = tmp_path / "a"
+    other = tmp_path / "b"
     first, second = (replication.build_request(other, SECRET, "b", NOW_MS) for _ in range(2))
     reply = replication.build_reply(home, SECRET, first.body, NOW_MS)
     assert credentials.read_token(credentials.bootstrap(home)).encode() not in reply
@@ -131,7 +134,9 @@ def test_a_recorded_exchange_shows_no_secret_and_cannot_be_used_again(tmp_path: 
 def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, other, passphrase = tmp_path / "a", tmp_path / "b", tmp_path / "passphrase"
+    home = tmp_path / "a"
+    other = tmp_path / "b"
+    passphrase = tmp_path / "passphrase"
     passphrase.write_text("a long passphrase")
     passphrase.chmod(0o600)
     monkeypatch.setenv(root_key.PASSPHRASE_FILE, str(passphrase))
@@ -150,7 +155,8 @@ def test_a_zone_keeps_its_own_seal_and_never_stores_a_sealed_root_key_without_on
 async def test_every_zone_decrypts_what_any_zone_encrypts_while_an_epoch_changes(tmp_path: Path) -> None:
     """No step is taken while a zone is away. In the end no zone has the old domain key."""
     home, b, c = data_dirs = [tmp_path / name for name in "abc"]
-    kms, now_ms = Kms(), NOW_MS
+    kms = Kms()
+    now_ms = NOW_MS
     kms.store.apply(lifecycle.build_tombstone(kms.stored_key(), NOW_MS, 1))
 
     async def run_hour(*present: Path) -> tuple[list[int], int]:
@@ -184,7 +190,8 @@ def _rotate(data_dir: Path) -> None:
 def test_a_home_zone_that_lost_its_disk_takes_no_key_from_the_others(
     tmp_path: Path, loss: Callable[[Path], object]
 ) -> None:
-    home, other = tmp_path / "a", tmp_path / "b"
+    home = tmp_path / "a"
+    other = tmp_path / "b"
     fetch(home, other)
     shutil.copy(home / "kms/root", home / "backup")
     for zone in (other, home):

@@ -176,7 +176,8 @@ def writing(
     connect: Callable[[], pymysql.Connection[Any]], table: str, acknowledged: list[int], pause_s: float = 0
 ) -> Iterator[Callable[[], None]]:
     """Four clients insert rows. Yields a function that waits for more commits."""
-    numbers, stopping = itertools.count(max(acknowledged, default=0) + 1000), threading.Event()
+    numbers = itertools.count(max(acknowledged, default=0) + 1000)
+    stopping = threading.Event()
 
     def write() -> None:
         while not stopping.wait(pause_s):

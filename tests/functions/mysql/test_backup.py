@@ -142,7 +142,8 @@ def test_a_clone_has_every_commit_is_independent_and_survives_the_loss_of_its_fi
 @pytest.mark.integrity
 def test_a_check_replaces_a_damaged_snapshot_and_reports_a_damaged_log(sixfold: Sixfold, shop: Database) -> None:
     insert_order(shop)
-    damaged, part = take_snapshot(shop), max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
+    damaged = take_snapshot(shop)
+    part = max(sixfold.data_dir.glob("backups/mysql-shop/parts/*/000001"))
     part.write_bytes(part.read_bytes()[:-1])
     assert take_snapshot(shop)["lsn"] == damaged["lsn"]
     assert not part.exists()
@@ -210,7 +211,8 @@ def test_a_clean_stop_backs_up_the_last_commit(mariadb: debian.Programs, tmp_pat
 @pytest.mark.long
 @pytest.mark.integrity
 def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debian.Programs, tmp_path: Path) -> None:
-    store, passphrase = str(tmp_path / "store"), tmp_path / "passphrase"
+    store = str(tmp_path / "store")
+    passphrase = tmp_path / "passphrase"
     private_files.write_new(passphrase, b"correct horse battery staple")
     with databases.system(tmp_path, "--only", "mysql,backup") as lost:
         shop = databases.up(lost, "shop", "--replicas", "0")
@@ -219,7 +221,8 @@ def test_a_database_comes_back_with_its_system_on_an_empty_machine(mariadb: debi
         take_snapshot(shop)
         lost.run_ok("kms", "rotate-root", "--seal", "passphrase", "--passphrase-file", str(passphrase))
         lost.run_ok("backup", "start", store)
-        expected, at_ms = insert_order(shop), clock.now_ms(clock.SystemClock())
+        expected = insert_order(shop)
+        at_ms = clock.now_ms(clock.SystemClock())
 
         def has_all() -> bool:
             stdout = lost.run("backup", "status", "--json").stdout

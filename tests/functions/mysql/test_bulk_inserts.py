@@ -25,7 +25,8 @@ from sixfold_functions.shared import debian
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.integrity]
 CHECKS_OFF = "unique_checks=0, foreign_key_checks=0"
-FILL, FAIL = "INSERT INTO t VALUES (1), (2)", "INSERT INTO t VALUES (3), (2)"
+FILL = "INSERT INTO t VALUES (1), (2)"
+FAIL = "INSERT INTO t VALUES (3), (2)"
 IGNORE = "INSERT IGNORE INTO t VALUES (1), (1)"
 UPSERT = "INSERT INTO used VALUES (0) ON DUPLICATE KEY UPDATE id=0"
 """It counts as a partial rollback, as in any busy database."""

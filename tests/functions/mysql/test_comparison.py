@@ -374,7 +374,8 @@ async def test_a_replica_that_is_verified_without_a_comparison_equals_the_primar
                 with contextlib.suppress(SqlError):
                     await session.execute(statement)
 
-    verified, wrong = 0, []
+    verified = 0
+    wrong = []
     for seed in range(400):
         setup, ddl = draw_ddl(random.Random(seed))
         await run(["DROP TABLE IF EXISTS u, d", *setup])

@@ -54,7 +54,8 @@ def new_table(shop: Database) -> str:
 @contextlib.contextmanager
 def writing(shop: Database, connect: Callable[[], Any] | None = None) -> Iterator[Callable[[], None]]:
     """Four clients insert rows. Yields a function that waits for more commits. At the end all servers have each one."""
-    table, acknowledged = new_table(shop), list[int]()
+    table = new_table(shop)
+    acknowledged = list[int]()
     with databases.writing(connect or shop.connect, table, acknowledged) as wait_for_commits:
         yield wait_for_commits
         wait_for_commits()
@@ -82,7 +83,9 @@ def without_quorum(shop: Database, statement: str) -> Iterator[concurrent.future
 
 async def test_no_reader_is_sent_to_a_new_server_before_it_has_the_user(shop: Database) -> None:
     await asyncio.to_thread(shop.wait_until_synced)
-    registry, routes, gtids = load_catalog().registry, endpoint.Routes(silence_s=60.0), dict[str, str]()
+    registry = load_catalog().registry
+    routes = endpoint.Routes(silence_s=60.0)
+    gtids = dict[str, str]()
     partition = TopicPartition(topics.build_servers_topic(shop.name).name, 0)
     async with open_bus("embedded:", data_dir=shop.sixfold.data_dir) as bus, bus.assign([partition]) as consumer:
         start, end = await bus.offsets(partition)
@@ -99,12 +102,14 @@ async def test_no_reader_is_sent_to_a_new_server_before_it_has_the_user(shop: Da
 
 @pytest.mark.integrity
 def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_writes(shop: Database) -> None:
-    table, access = new_table(shop), shop.access
+    table = new_table(shop)
+    access = shop.access
     shop.wait_until_synced()
     assert Path(access["password_file"]).stat().st_mode & 0o777 == 0o600
     tls = {"ssl_ca": access["ca_file"], "ssl_verify_cert": True, "ssl_verify_identity": True}
     with shop.connect(**tls) as primary, shop.connect(port=access["port"] + 1, **tls) as replica:
-        write, read = primary.cursor(), replica.cursor()
+        write = primary.cursor()
+        read = replica.cursor()
         for number in range(20):
             write.execute(f"INSERT INTO {table} (id) VALUES ({number})")
             write.execute("SELECT @@last_gtid")
@@ -117,7 +122,8 @@ def test_clients_reach_primary_and_replica_with_verified_tls_and_can_read_their_
 def test_kill_on_another_server_reaches_no_client(shop: Database) -> None:
     shop.wait_until_synced()
     with contextlib.ExitStack() as stack:
-        writers, readers = list[Any](), list[Any]()
+        writers = list[Any]()
+        readers = list[Any]()
         # Both servers count through the same ids.
         while len(writers) < 3 or len(readers) < 3:
             writer_id, reader_id = (side[-1].thread_id() if side else 0 for side in (writers, readers))
@@ -186,7 +192,8 @@ def test_large_transactions_arrive_whole_and_no_file_has_a_row_or_a_password(sho
 async def test_the_binlog_server_needs_tls_and_the_password(shop: Database) -> None:
     options = configparser.ConfigParser()
     options.read(Path(shop.access["ca_file"]).with_name("replica.cnf"))
-    login, tls = options["client"], ssl.create_default_context(cafile=shop.access["ca_file"])
+    login = options["client"]
+    tls = ssl.create_default_context(cafile=shop.access["ca_file"])
     address = login["host"], int(login["port"])
     for user, password, context in [
         (login["user"], login["password"], None),
@@ -278,7 +285,8 @@ def test_commits_continue_without_a_zone_and_wait_without_a_quorum(shop: Databas
 def test_a_primary_that_was_cut_off_commits_nothing_and_returns_as_a_replica(
     shop: Database, statement: str, is_rebuilt: bool
 ) -> None:
-    table, former = new_table(shop), shop.primary()
+    table = new_table(shop)
+    former = shop.primary()
     process = f"mysql.server.shop.{former['server']}"
     discarded = shop.sixfold.data_dir / "mysql/shop/servers" / former["server"] / "former-primary"
     with concurrent.futures.ThreadPoolExecutor() as pool:

@@ -27,9 +27,11 @@ def read(dump: bytes) -> list[Statement]:
 def test_no_text_in_a_string_or_a_name_ends_a_statement_or_is_changed(
     texts: list[str], delimiter: str, chunk_bytes: int
 ) -> None:
-    dump, expected = f"DELIMITER {delimiter}\n", []
+    dump = f"DELIMITER {delimiter}\n"
+    expected = []
     for text in texts:
-        literal, name = escape_string(text).replace("\\n", "\n"), text.replace("`", "``")
+        literal = escape_string(text).replace("\\n", "\n")
+        name = text.replace("`", "``")
         for sql in (
             f"INSERT INTO `{name}` VALUES ('{literal}', \"{literal}\", 1--1, 4/2, \\N)",
             f"/*!50001 CREATE TABLE t (`{name}` INT /* it's; */ COMMENT '{literal}') COMMENT='{literal}' */ ",
@@ -46,7 +48,8 @@ def test_no_text_in_a_string_or_a_name_ends_a_statement_or_is_changed(
 
 
 def test_a_dump_that_is_cut_off_anywhere_after_its_header_is_rejected() -> None:
-    header, footer = b"-- MySQL dump 1", b"-- Dump completed"
+    header = b"-- MySQL dump 1"
+    footer = b"-- Dump completed"
     dump = header + b"0.13\n/*!40101 SET a=1 */;\nINSERT INTO t VALUES (1),('a');\n" + footer
     assert len(read(dump)) == 2
     for length in range(len(header), len(dump)):

@@ -51,7 +51,8 @@ class Cluster:
         for name, server in self.servers.items():
             listener = await asyncio.start_server(server.greet, HOST)
             self.stack.callback(listener.close)
-            role, port = "primary" if name == "a" else "replica", listener.sockets[0].getsockname()[1]
+            role = "primary" if name == "a" else "replica"
+            port = listener.sockets[0].getsockname()[1]
             yield DatabaseServerReported(server=name, role=role, at_ms=0, host=HOST, port=port)
         self.is_routing.set()
         await asyncio.Event().wait()

@@ -118,7 +118,8 @@ def test_every_server_converts_times_as_python_does_also_after_an_update(shop: D
     before = shop.sixfold.spawn("mysql", "shell", "shop", "--operator", "-e", count).stdout
     shop.sixfold.run_ok("mysql", "update-time-zones", "shop")
     assert shop.sixfold.spawn("mysql", "shell", "shop", "--operator", "-e", count).stdout == before != ""
-    times, expected = [], []
+    times = []
+    expected = []
     for zone, names in time_zones.read_zones().items():
         content = (importlib.resources.files("tzdata") / "zoneinfo" / names[-1]).read_bytes()
         rules = zoneinfo.ZoneInfo.from_file(io.BytesIO(content))
@@ -170,7 +171,8 @@ def test_a_role_allows_what_it_says_and_no_more(shop: Database) -> None:
 
 
 def test_a_rotation_is_the_way_back_after_set_password(shop: Database) -> None:
-    sixfold, old = shop.sixfold, Path(shop.access["password_file"]).read_text()
+    sixfold = shop.sixfold
+    old = Path(shop.access["password_file"]).read_text()
     shop.run("SET PASSWORD=PASSWORD('my own')")
     assert "sixfold mysql rotate shop" in sixfold.run_failing("mysql", "shell", "shop", "-e", "DO 0", code=2)
     assert "admin" in databases.shell(sixfold, "MYSQL_PWD='my own' sixfold mysql shell shop -e 'SELECT USER()'")
@@ -222,7 +224,8 @@ async def test_running_servers_change_their_certificates_and_the_replicas_passwo
 )
 def test_an_import_stops_at_the_line_that_fails(shop: Database, statement: str, problem: str) -> None:
     start = "SET sql_mode='';\nCREATE OR REPLACE TABLE t (id TINYINT PRIMARY KEY);\nINSERT INTO t VALUES (1);\n"
-    dump, args = f"{start}{statement};\nDROP TABLE t;", ("mysql", "import", "-", "--schema", "failing")
+    dump = f"{start}{statement};\nDROP TABLE t;"
+    args = ("mysql", "import", "-", "--schema", "failing")
     error = " ".join(shop.sixfold.run_failing(*args, "--overwrite", code=1, text=dump).split())
     assert re.search(f"line 4: .*{problem}.* stays in failing", error)
     assert "Nothing was imported" in " ".join(shop.sixfold.run_failing(*args, code=1, text=dump).split())
@@ -401,7 +404,8 @@ def test_the_commands_work_without_the_files_of_the_database(
 ) -> None:
     """Another machine has only the bus, the gateway and a credential."""
     with brokers.local() as broker, databases.system(tmp_path, "--bus", f"kafka://{broker}") as sixfold:
-        shop, remote = databases.up(sixfold, "shop", "--replicas", "0"), commands.Sixfold(tmp_path / "remote")
+        shop = databases.up(sixfold, "shop", "--replicas", "0")
+        remote = commands.Sixfold(tmp_path / "remote")
         remote.data_dir.mkdir(mode=0o700)
         shutil.copytree(sixfold.data_dir / credentials.DIRECTORY, remote.data_dir / credentials.DIRECTORY)
         system = system_file.read(sixfold.data_dir)

@@ -47,11 +47,15 @@ def test_a_time_is_restorable_exactly_if_a_restore_gives_the_data_of_the_primary
             )
             for bad, effect in effects.items()
         ]
-        stored, copied_at, state, expected = [], 0, "right", []
+        stored = []
+        copied_at = 0
+        state = "right"
+        expected = []
         for sequence in range(1, END + 1):  # `state` is that of a copy that starts with the newest snapshot
             state = state if state == "rejected" else effects.get(sequence, state)
             if rng.random() < 0.15:
-                copied_at, state = sequence, "right"
+                copied_at = sequence
+                state = "right"
                 stored.append(build_snapshot(sequence, copied_at))
             elif rng.random() < 0.2 and state != "rejected":
                 stored.append(build_snapshot(sequence, copied_at))
@@ -88,12 +92,17 @@ def test_an_offset_that_innodb_has_kept_from_another_binlog_is_rejected(offset: 
 
 def locate(log: str, offset: int) -> int:
     """Returns the sequence number of the last transaction in the files. Each step of `log` has 100 bytes."""
-    locator, server_id, sequence, end = recovery.Locator(binlog.START, 7, offset), 7, 0, 0
+    locator = recovery.Locator(binlog.START, 7, offset)
+    server_id = 7
+    sequence = 0
+    end = 0
     for step in log.split():
         if step in ("rotate", "failover"):
-            server_id, end = server_id + (step == "failover"), 0
+            server_id = server_id + (step == "failover")
+            end = 0
             continue
-        sequence, end = sequence + 1, end + 100
+        sequence = sequence + 1
+        end = end + 100
         flags = binlog.STANDALONE if step == "ddl" else 0
         locator.add(binlog.HEADER.pack(0, binlog.GTID, server_id, 0, 0, 0) + struct.pack("<QIB", sequence, 0, flags))
         header = binlog.HEADER.pack(0, binlog.XID if step == "commit" else binlog.QUERY, server_id, 0, end, 0)
@@ -188,7 +197,8 @@ def test_without_a_replica_a_clone_and_the_check_find_the_gap(sixfold: Sixfold) 
 @pytest.mark.integrity
 def test_after_a_power_failure_the_files_of_the_primary_lead_past_the_gap(sixfold: Sixfold) -> None:
     lone = create(sixfold, "lone", replicas=0)
-    directory, process = sixfold.data_dir / "mysql/lone/servers/a", "mysql.server.lone.a"
+    directory = sixfold.data_dir / "mysql/lone/servers/a"
+    process = "mysql.server.lone.a"
     open_gap(lone)
     lone.run("CREATE TABLE keyless (n INT)", "INSERT INTO keyless VALUES (1)")
     binlog_file = max(directory.glob("data/binlog.0*"))

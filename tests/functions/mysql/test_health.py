@@ -47,7 +47,8 @@ def diagnose(database: Database) -> str:
 
 
 def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
-    primary, tls = shop.primary(), {"ssl_ca": shop.access["ca_file"]}
+    primary = shop.primary()
+    tls = {"ssl_ca": shop.access["ca_file"]}
     for port in (shop.access["port"], shop.access["port"] + 1, primary["port"]):
         for options in ({"ssl_disabled": True}, tls):
             with shop.connect(port=port, bind_address="127.0.0.9", **options) as connection:
@@ -63,7 +64,8 @@ def test_the_server_sees_the_address_of_the_client(shop: Database) -> None:
 
 @pytest.mark.long
 def test_a_connection_to_the_replicas_address_does_not_stay_at_a_primary(shop: Database) -> None:
-    replica, port = shop.replica(), shop.access["port"] + 1
+    replica = shop.replica()
+    port = shop.access["port"] + 1
     process = f"mysql.server.shop.{replica['server']}"
     shop.sixfold.run_ok("stop", process)
     with shop.connect(port=port) as fallback:
@@ -78,7 +80,8 @@ def test_a_connection_to_the_replicas_address_does_not_stay_at_a_primary(shop: D
 @pytest.mark.long
 def test_a_reader_that_blocks_replication_is_named_and_disconnected(shop: Database) -> None:
     shop.run("CREATE TABLE altered (id INT PRIMARY KEY)", "CREATE TABLE unrelated (id INT PRIMARY KEY)")
-    replica, port = shop.replica(), shop.access["port"] + 1
+    replica = shop.replica()
+    port = shop.access["port"] + 1
     with shop.connect(port=port, autocommit=False) as blocker, shop.connect(port=port, autocommit=False) as bystander:
         query(blocker, "SELECT * FROM altered")
         query(bystander, "SELECT * FROM unrelated")
@@ -151,7 +154,8 @@ def test_a_crashed_primary_that_is_ready_before_the_lagging_replica_takes_over_a
 
 @pytest.mark.long
 def test_a_new_setting_restarts_the_replica_first_and_changes_the_primary_once(shop: Database) -> None:
-    former, count = shop.primary(), "SELECT COUNT(*) FROM sixfold.promotions"
+    former = shop.primary()
+    count = "SELECT COUNT(*) FROM sixfold.promotions"
     with shop.connect_as_operator(former["server"]) as operator:
         ((promotions,),) = query(operator, count)
     shop.sixfold.run_ok("mysql", "up", "shop", "--buffer-pool-mb", "64", "--proxy-networks", "10.0.1.0/24")
@@ -166,7 +170,8 @@ def test_a_new_setting_restarts_the_replica_first_and_changes_the_primary_once(s
 @pytest.fixture(scope="module")
 def own_disk(sixfold: Sixfold, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Database, Path]]:
     """A database whose server `a` has an ext4 file system of its own, and the directory of that server."""
-    image, directory = tmp_path_factory.mktemp("disk") / "image", sixfold.data_dir / "mysql/fragile/servers/a"
+    image = tmp_path_factory.mktemp("disk") / "image"
+    directory = sixfold.data_dir / "mysql/fragile/servers/a"
     directory.mkdir(parents=True)
     script = 'truncate -s 300M "$0" && mkfs.ext4 -q -m 0 "$0" && mount -o loop "$0" "$1" && chmod 700 "$1"'
     if subprocess.run(["sh", "-c", script, image, directory], capture_output=True, check=False).returncode:

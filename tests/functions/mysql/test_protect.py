@@ -47,12 +47,15 @@ class ExternalServer:
     """A MariaDB with TLS and an option file, as its owner runs it."""
 
     def __init__(self, programs: debian.Programs, directory: Path) -> None:
-        self.programs, self.directory, self.port = programs, directory, int(databases.free_port())
+        self.programs = programs
+        self.directory = directory
+        self.port = int(databases.free_port())
         keys = Keys(os.urandom(32))
         (directory / "ca.pem").write_bytes(keys.ca_pem)
         (directory / "own.pem").write_bytes(keys.issue_server_pem([]))
         (directory / "password").write_text(PASSWORD)
-        base, user = Path(programs.path("mariadbd")).resolve().parents[1], pwd.getpwuid(os.geteuid()).pw_name
+        base = Path(programs.path("mariadbd")).resolve().parents[1]
+        user = pwd.getpwuid(os.geteuid()).pw_name
         self.options = f"[mariadbd]\nbasedir={base}\ndatadir={directory}/data\nuser={user}\ninnodb_log_file_size=8M\n"
         self.options += f"port={self.port}\nbind_address=127.0.0.1\nsocket=own.sock\nskip_name_resolve\n"
         self.options += f"ssl_cert={directory}/own.pem\nssl_key={directory}/own.pem\nlog_error=own.log\n"
@@ -211,7 +214,8 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, extern
     external.restart(block("ini"))
     external.add_recorder()
     external.run(*SCHEMA)
-    acknowledged, own = [-1], databases.Database(sixfold, {"name": "own"})
+    acknowledged = [-1]
+    own = databases.Database(sixfold, {"name": "own"})
     wrong_ca = external.directory / "wrong.pem"
     wrong_ca.write_bytes(Keys(os.urandom(32)).ca_pem)
     assert "TLS" in sixfold.run_failing(*external.protect_args, "--ca-file", str(wrong_ca), code=1)
@@ -238,7 +242,8 @@ def test_no_acknowledged_commit_is_lost_with_the_server(sixfold: Sixfold, extern
         # Three copies store the commit. The recorder dies before a fourth one has it, so it never acknowledges it.
         sixfold.run_ok("stop", "mysql.server.own.b")  # so that no failover comes between
         eventually_sync(lambda: recorder_process().endswith(".a"), "the other server records")
-        process, nodes = recorder_process(), ("mysql.storage.own.c", "mysql.storage.own.a1")
+        process = recorder_process()
+        nodes = ("mysql.storage.own.c", "mysql.storage.own.a1")
         before = max(lsns())
         sixfold.run_ok("stop", *nodes)
         commit = pool.submit(external.run, "INSERT INTO own.t (id) VALUES (-2)")

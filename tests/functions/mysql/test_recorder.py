@@ -83,7 +83,8 @@ async def test_a_real_stream_that_is_split_and_cut_at_random_is_stored_once_befo
 ) -> None:
     rng = random.Random(0)
     volume: Any = Volume(rng)
-    engine, recording = Engine(mariadb, tmp_path, KEYS, volume.clock), recorder.Recorder(volume, KEYS, START)
+    engine = Engine(mariadb, tmp_path, KEYS, volume.clock)
+    recording = recorder.Recorder(volume, KEYS, START)
     small = [
         "INSERT INTO t (body) VALUES ('row')",
         "SET STATEMENT binlog_annotate_row_events=1 FOR INSERT INTO t (body) VALUES ('row')",  # an event is not sent
@@ -144,7 +145,8 @@ async def receiving(
     """Yields a receiver that has got the first transaction, of 100 bytes, from a binlog file of `file_bytes`."""
     (directory / "binlog.1").touch()
     os.truncate(directory / "binlog.1", file_bytes)
-    assembler, (near, far) = recorder.BinlogAssembler(START), socket.socketpair()
+    assembler = recorder.BinlogAssembler(START)
+    (near, far) = socket.socketpair()
     with contextlib.closing(recorder.BinlogReceiver(assembler, directory)) as receiver, far:
         transport, _ = await asyncio.get_running_loop().create_connection(lambda: receiver, sock=near)
         rotate = event(binlog.ROTATE, bytes(8) + b"binlog.1")

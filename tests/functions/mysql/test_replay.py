@@ -18,7 +18,8 @@ from sixfold_functions.mysql.server import Server
 from sixfold_functions.volume import client as volumes
 
 BASE = 100
-MB, GB = 10**6, 10**9
+MB = 10**6
+GB = 10**9
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,8 @@ async def test_a_long_log_is_replaced_by_a_snapshot_if_the_primary_takes_one_in_
     start: str,
     wait_s_max: float,
 ) -> None:
-    now_s, end = 0.0, BASE + transactions
+    now_s = 0.0
+    end = BASE + transactions
     stored = [mock.Mock(label=f"0-1-{BASE}", lsn=BASE, size_bytes=snapshot_bytes, age="old")]
     published: list[DatabaseSnapshotRequested] = []
     unpacked: list[str] = []

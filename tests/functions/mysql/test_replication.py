@@ -104,7 +104,8 @@ def test_row_events_are_made_only_of_subscribed_tables_also_if_an_id_is_used_aga
 
 def history() -> list[bytes]:
     """Records of transactions 1 to 7. A recorder dies in the middle of one with the number 5."""
-    first, second = log.Encoder(KEYS, START), log.Encoder(KEYS, gtid(4))
+    first = log.Encoder(KEYS, START)
+    second = log.Encoder(KEYS, gtid(4))
     large = transaction(4, 2 * log.EVENT_BYTES_MAX)
     return [
         *first.encode(transaction(1), gtid(1), 0),
@@ -121,7 +122,8 @@ class Nodes:
     """Storage nodes that have deleted the first `deleted` records."""
 
     def __init__(self, records: list[bytes], deleted: int) -> None:
-        self.records, self.deleted = records, deleted
+        self.records = records
+        self.deleted = deleted
 
     async def read_one(self, lsn: int, **_: int) -> bytes | None:
         return self.records[lsn - 1] if lsn > self.deleted else None
@@ -165,7 +167,8 @@ async def test_a_changed_record_is_rejected(index: int) -> None:
 
 async def test_a_replica_gets_the_batches_of_one_turn_in_one_write_of_limited_size() -> None:
     connection = mock.Mock(drain=mock.AsyncMock(), **{"writer.is_closing.return_value": False})
-    sender, large = binlog_server.EventSender(connection, b"+"), bytes(binlog_server.WRITE_BYTES)
+    sender = binlog_server.EventSender(connection, b"+")
+    large = bytes(binlog_server.WRITE_BYTES)
     for events in ([b"a"], [large], [b"b", b"c"], [], [b"d"]):
         await sender.send(events)
     await asyncio.sleep(0)
@@ -239,9 +242,11 @@ async def test_after_a_crash_a_server_rejects_an_empty_volume_and_names_the_file
     monkeypatch.setattr("sixfold_functions.mysql.backup.snapshots.unpack_newest", mock.AsyncMock(return_value=True))
     monkeypatch.setattr("sixfold_functions.mysql.backup.gaps.load_open", mock.AsyncMock(return_value=None))
     monkeypatch.setattr("sixfold_functions.mysql.backup.primary.PrimarySnapshots.shorten_replay", mock.AsyncMock())
-    member, directory = mock.Mock(), tmp_path / "mysql/shop/servers/a"
+    member = mock.Mock()
+    directory = tmp_path / "mysql/shop/servers/a"
     member.configure_mock(name="a", **{"database.name": "shop", "process.data_dir": tmp_path})
-    member.database.volume, member.process.options = "mysql-shop", {"backup-url": (tmp_path / "other").as_uri()}
+    member.database.volume = "mysql-shop"
+    member.process.options = {"backup-url": (tmp_path / "other").as_uri()}
     ends = [(9, gtid(3)), (5, gtid(2)), (9, gtid(3)), (0, START)]  # the end of the log and its start, twice
     member.log.find = mock.AsyncMock(side_effect=[(0, START), *ends])
     (directory / "data/sixfold").mkdir(parents=True)

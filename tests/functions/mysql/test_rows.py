@@ -196,7 +196,8 @@ def as_operator(shop: Database, statements: str) -> None:
 @pytest.mark.integrity
 def test_the_documentation_leads_from_a_table_to_a_running_function(mariadb: debian.Programs, tmp_path: Path) -> None:
     """In a system without a registry; the other tests have one."""
-    page, module = Page(ROOT / "docs/services/row-events.md"), tmp_path / "orders_app.py"
+    page = Page(ROOT / "docs/services/row-events.md")
+    module = tmp_path / "orders_app.py"
     with databases.system(tmp_path) as sixfold:
         shop = databases.up(sixfold, "shop", "--replicas", "0")
         databases.shell(sixfold, "".join(block.text for block in page.blocks if block.kind == "bash"), tmp_path)
@@ -274,7 +275,9 @@ def test_only_committed_changes_become_events_in_their_order(shop: Database) -> 
     ]
 
 
-UNCHANGED, TRUNCATED, REPORTED = "", "t", "reported"
+UNCHANGED = ""
+TRUNCATED = "t"
+REPORTED = "reported"
 STATEMENTS = {
     TRUNCATED: [
         "CREATE OR REPLACE TABLE ddl (a INT PRIMARY KEY) SELECT 1 a UNION ALL SELECT 1",  # fails after the drop
@@ -320,7 +323,8 @@ STATEMENTS = {
 
 
 def read_rejections(shop: Database, table: str) -> list[DatabaseRowRejected]:
-    registry, records = TypeRegistry([DatabaseRowRejected]), read_records(shop.sixfold, "mysql.rejected-rows")
+    registry = TypeRegistry([DatabaseRowRejected])
+    records = read_records(shop.sixfold, "mysql.rejected-rows")
     rejections = [registry.decode(record.value, record.headers) for record in records]
     return [event for event in rejections if isinstance(event, DatabaseRowRejected) and event.topic == f"shop.{table}"]
 
@@ -330,7 +334,8 @@ def read_rejections(shop: Database, table: str) -> list[DatabaseRowRejected]:
 def test_no_statement_changes_rows_silently(shop: Database) -> None:
     partitions = "PARTITION BY RANGE (id) (PARTITION low VALUES LESS THAN (10), PARTITION high VALUES LESS THAN (99))"
     subscribe(shop, "ddl")
-    gtids, changed = {}, set()
+    gtids = {}
+    changed = set()
     with shop.connect(cursorclass=pymysql.cursors.DictCursor) as connection, connection.cursor() as cursor:
 
         def read_rows() -> list[dict[str, Any]]:
@@ -448,7 +453,8 @@ def test_values_differ_from_those_of_debezium_as_the_page_says(shop: Database) -
     assert created["source"]["ts_ms"] <= created["ts_ms"] and started_ms <= read["ts_ms"]  # noqa: PT018
     rows = []
     for case, field in zip(cases, schema["fields"][0]["type"][1]["fields"], strict=True):
-        value, avro_type = to_json(read["after"][field["name"]]), field["type"][1]
+        value = to_json(read["after"][field["name"]])
+        avro_type = field["type"][1]
         assert value == to_json(case.get("sixfold", case.get("stream"))), case
         theirs = {
             part: "" if f"{part}_error" in case else to_json(case[part])
@@ -499,7 +505,8 @@ def test_changes_differ_from_those_of_debezium_as_the_page_says(shop: Database) 
 
 @pytest.mark.integrity
 def test_a_table_with_system_versioning_gives_ordinary_events(shop: Database) -> None:
-    table, definition = "versioned", "(id INT PRIMARY KEY, n INT) WITH SYSTEM VERSIONING"
+    table = "versioned"
+    definition = "(id INT PRIMARY KEY, n INT) WITH SYSTEM VERSIONING"
     shop.run(f"CREATE TABLE {table} {definition}", f"INSERT INTO {table} VALUES (1, 1)")
     subscribe(shop, table, "(id INT)", "--snapshot")
     events(shop, table)

@@ -14,7 +14,8 @@ from sixfold_functions.mysql.backup.retention import DAY_MS, HOUR_MS
 from sixfold_functions.mysql.backup.snapshots import CHUNK_BYTES
 from sixfold_functions.mysql.keys import Keys
 
-KEYS, GTID = Keys(bytes(32)), "0-7-25"
+KEYS = Keys(bytes(32))
+GTID = "0-7-25"
 STORED = {
     "ibdata1": b"confidential" * (CHUNK_BYTES // 5),
     "ib_logfile0": bytes(CHUNK_BYTES) + b"x" + bytes(2 * CHUNK_BYTES - 1),
@@ -98,10 +99,14 @@ async def test_a_snapshot_cannot_write_outside_its_directory(
 
 @pytest.mark.parametrize(("days", "step_ms"), [(1, 120_000), (7, HOUR_MS), (35, HOUR_MS), (7, 5 * DAY_MS)])
 def test_few_snapshots_stay_and_the_whole_retention_is_restorable(days: int, step_ms: int) -> None:
-    rng, now_ms, retention_ms, times = random.Random(days), 0, days * DAY_MS, [0]
+    rng = random.Random(days)
+    now_ms = 0
+    retention_ms = days * DAY_MS
+    times = [0]
     for _ in range(2000):
         times.append(now_ms := now_ms + rng.randrange(1, 2 * step_ms))
-        newest, obsolete = times[-2:], retention.find_obsolete(times, now_ms, retention_ms)
+        newest = times[-2:]
+        obsolete = retention.find_obsolete(times, now_ms, retention_ms)
         times = [at_ms for index, at_ms in enumerate(times) if index not in obsolete]
         assert times[-2:] == newest
         assert times[0] <= max(now_ms - retention_ms, 0), "the oldest time has a snapshot before it"

@@ -44,7 +44,8 @@ def leave_ddl_uncompared(database: Database, table: str) -> tuple[Rows, Any]:
 
 
 def test_a_replica_takes_over_after_ddl_that_computes_nothing(shop: Database) -> None:
-    primary, replica = shop.primary()["server"], shop.replica()["server"]
+    primary = shop.primary()["server"]
+    replica = shop.replica()["server"]
     shop.run("CREATE TABLE plain (id INT PRIMARY KEY) SELECT 1 AS id")
     with shop.connect() as connection:
         for statement in ("LOCK TABLES plain WRITE", "ALTER TABLE plain ADD n INT DEFAULT 7, FORCE"):
@@ -119,7 +120,8 @@ def test_the_files_of_a_crashed_primary_win_over_a_replica_that_is_not_compared(
 
 @pytest.mark.long
 def test_without_the_primary_an_unverified_replica_takes_over_with_a_lasting_warning(shop: Database) -> None:
-    sixfold, primary = shop.sixfold, shop.primary()["server"]
+    sixfold = shop.sixfold
+    primary = shop.primary()["server"]
     _, connection = leave_ddl_uncompared(shop, "lost")
     sixfold.run_ok("stop", f"mysql.server.shop.{primary}")
     connection.close()

@@ -58,7 +58,8 @@ class Cloud(deployments.Cloud):
 
     def create_action_type(self, category: str = "Source", **fields: Any) -> str:
         """A new custom action type, as `parse_type_id` takes it."""
-        counts, provider = {"minimumCount": 0, "maximumCount": 2}, unique("worker")
+        counts = {"minimumCount": 0, "maximumCount": 2}
+        provider = unique("worker")
         details = {"inputArtifactDetails": counts, "outputArtifactDetails": counts}
         self.pipelines.create_custom_action_type(category=category, provider=provider, version="1", **details, **fields)
         return f"{category}/{provider}/Custom"

@@ -12,7 +12,8 @@ def handler(event, context):  # type: ignore[no-untyped-def]
     """Raises an error if its parameter is `crash`. Otherwise it reports the text of the file that the parameter names."""
     job = event["CodePipeline.job"]
     data = job["data"]
-    file_name, keys = data["actionConfiguration"]["configuration"]["UserParameters"], data["artifactCredentials"]
+    file_name = data["actionConfiguration"]["configuration"]["UserParameters"]
+    keys = data["artifactCredentials"]
     if file_name == "crash":
         raise ValueError("as requested")
     variables = {}

@@ -72,12 +72,14 @@ class Checkout:
     @contextlib.asynccontextmanager
     async def open(cls, directory: Path, *functions: AnyFunction) -> AsyncIterator[Self]:
         """Runs the functions on the data directory `directory/data`."""
-        data_dir, home = directory / "data", directory / "home"
+        data_dir = directory / "data"
+        home = directory / "home"
         for new_directory in (data_dir, home):
             new_directory.mkdir()
         credentials.bootstrap(data_dir)
         async with harness(data_dir, *functions) as running:
-            git, path = Git(home, data_dir), await GitRepositories(data_dir).create("web")
+            git = Git(home, data_dir)
+            path = await GitRepositories(data_dir).create("web")
             yield cls(running, git, await git.create_working_copy("work", str(path)))
 
 

@@ -85,7 +85,8 @@ def build_sample(shape: Any, name: str = "") -> Any:
 
 def test_every_operation_exists_and_is_denied_to_a_caller_without_permissions(cloud: Cloud) -> None:
     """The operator gets a response, or one of AWS's errors for that operation. The page names those that never succeed."""
-    model, unprivileged = models.load_model("codepipeline"), cloud.caller(service="codepipeline")
+    model = models.load_model("codepipeline")
+    unprivileged = cloud.caller(service="codepipeline")
     assert set(service.CODEPIPELINE.operations) == set(model.operation_names)
     for name in model.operation_names:
         operation = model.operation_model(name)
@@ -136,7 +137,9 @@ def test_each_role_needs_permission_to_be_passed_and_tags_need_their_own(cloud: 
     create = {"Action": "codepipeline:CreatePipeline", "Resource": "*"}
     api = cloud.caller(create, tagged, {"Action": "iam:PassRole", "Resource": cloud.powerless}, service="codepipeline")
     declaration = cloud.build_declaration(stage(FETCH), GATE, roleArn=cloud.powerless)
-    strong, name, tags = {"roleArn": cloud.allowed}, declaration["name"], [{"key": "a", "value": "b"}]
+    strong = {"roleArn": cloud.allowed}
+    name = declaration["name"]
+    tags = [{"key": "a", "value": "b"}]
     for more in (
         strong,
         {"stages": [stage({**FETCH, **strong}), GATE]},
@@ -214,7 +217,8 @@ def test_a_faulty_declaration_is_rejected_with_its_code(
 @pytest.mark.usefixtures("environment")
 def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_deployed(cloud: Cloud) -> None:
     """Variables and artifacts go from action to action. Other commits start nothing."""
-    repository, group = unique("shop"), cloud.group(agents=1)
+    repository = unique("shop")
+    group = cloud.group(agents=1)
     filters = {"branches": {"includes": ["main"]}, "filePaths": {"includes": ["src/**"], "excludes": ["**/*.md"]}}
     trigger = {"sourceActionName": "Fetch", "push": [filters]}
     commands = ['printf %s "#{Source.CommitId}" > built.txt']
@@ -270,7 +274,8 @@ def test_a_function_that_fails_is_missing_or_is_not_allowed_fails_its_action_at_
 
 def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud: Cloud) -> None:
     """A failed condition is overridden, and then the execution is abandoned."""
-    name, api = unique("filed"), cloud.pipelines
+    name = unique("filed")
+    api = cloud.pipelines
     rule = {"provider": "VariableCheck", "configuration": CHECK["configuration"]}
     gate = {"name": "gate", "before_entry": {"rules": [rule]}, "actions": [{"name": "ok", "category": "Approval"}]}
     cloud.commit(name, {"pipeline.yaml": json.dumps({"version": 1, "stages": [gate]})})
@@ -299,7 +304,8 @@ def test_a_pipeline_in_a_file_is_read_started_and_steered_but_not_updated(cloud:
 @pytest.mark.parametrize("role", ["", "powerless", "allowed"])
 def test_a_pipeline_in_a_file_reaches_a_job_worker_only_as_its_role_allows(cloud: Cloud, role: str) -> None:
     """Without a role, an operator's commit does."""
-    name, kind = unique("filed"), cloud.create_action_type("Test")
+    name = unique("filed")
+    kind = cloud.create_action_type("Test")
     job = {"name": "job", "category": "Test", "provider": parse_type_id(kind)["provider"]}
     actions = "sixfold:UseActionType" if role == "allowed" else "s3:*"
     role_field = {"role": create_role(cloud, "aws:SourceArn", f"{ARN}{name}", actions)} if role else {}
@@ -325,7 +331,8 @@ def test_a_role_that_trusts_one_branch_serves_a_start_by_hand_but_no_chosen_revi
 
 def create_role(cloud: Cloud, key: str, value: str, actions: str = "*") -> str:
     """The name of a new role that trusts pipelines under one condition."""
-    name, trusted = unique("role"), {"Service": "codepipeline.amazonaws.com"}
+    name = unique("role")
+    trusted = {"Service": "codepipeline.amazonaws.com"}
     trust = {"Principal": trusted, "Action": "sts:AssumeRole", "Condition": {"StringLike": {key: value}}}
     cloud.iam.create_role(RoleName=name, AssumeRolePolicyDocument=policy(trust))
     allowed = policy({"Action": actions, "Resource": "*"})
@@ -349,17 +356,16 @@ def test_the_documented_worker_passes_on_a_large_artifact_and_a_job_reaches_only
     cloud: Cloud, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """boto3 uploads it in parts and downloads it in ranges."""
-    source, copier, last = (
-        cloud.create_action_type(),
-        cloud.create_action_type("Build"),
-        cloud.create_action_type("Test"),
-    )
+    source = cloud.create_action_type()
+    copier = cloud.create_action_type("Build")
+    last = cloud.create_action_type("Test")
     cloud.create_pipeline(
         stage(action("Fetch", source, outputs="Code Forgotten")),
         stage(action("Copy", copier, "Code", "Copied")),
         stage(action("Check", last, "Copied Forgotten")),
     )
-    packed, first = io.BytesIO(), cloud.take_job(source)
+    packed = io.BytesIO()
+    first = cloud.take_job(source)
     with zipfile.ZipFile(packed, "w") as archive:
         archive.writestr("large", random.Random(1).randbytes(9 << 20))
     s3 = create_s3_client(cloud, first)
@@ -393,7 +399,9 @@ def test_a_worker_gets_the_jobs_of_its_query_with_their_secrets_and_continues_th
         {"name": "Project", **flags, "secret": False, "queryable": True},
         {"name": "Key", **flags, "secret": True},
     ]
-    kind, secret, api = cloud.create_action_type(configurationProperties=properties), unique("secret"), cloud.pipelines
+    kind = cloud.create_action_type(configurationProperties=properties)
+    secret = unique("secret")
+    api = cloud.pipelines
     github = action(
         "Hub", "Source/GitHub/ThirdParty", outputs="Hub", Owner="a", Repo="b", Branch="c", OAuthToken=secret
     )
@@ -419,7 +427,9 @@ def test_a_worker_gets_the_jobs_of_its_query_with_their_secrets_and_continues_th
 
 def test_a_webhook_starts_its_pipeline_once_for_a_request_that_is_authentic_and_matches(cloud: Cloud) -> None:
     """Its secret is in no response and no topic."""
-    name, secret, api = cloud.create_pipeline(stage(FETCH), GATE), unique("secret"), cloud.pipelines
+    name = cloud.create_pipeline(stage(FETCH), GATE)
+    secret = unique("secret")
+    api = cloud.pipelines
     filters = [{"jsonPath": "$.ref", "matchEquals": "refs/heads/{BranchName}"}, {"jsonPath": "$['commits'][*].id"}]
 
     def hook(kind: str, **settings: str) -> Json:

@@ -46,7 +46,8 @@ def sixfold(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sixfold]:
 
 
 def push(sixfold: Sixfold, home: Path, name: str, text: str, *options: str) -> str:
-    url, git = sixfold.json("git", "create", name)["clone_url"], Git(home, sixfold.data_dir)
+    url = sixfold.json("git", "create", name)["clone_url"]
+    git = Git(home, sixfold.data_dir)
 
     async def work() -> str:
         directory = await git.create_working_copy(name, url)
@@ -193,7 +194,8 @@ def test_a_deployment_says_that_it_waits_for_a_system_with_deploy(sixfold: Sixfo
 
 
 def test_lint_needs_no_system_and_checks_buildspecs_too(tmp_path: Path) -> None:
-    sixfold, file = Sixfold(tmp_path / "data"), tmp_path / "pipeline.yaml"
+    sixfold = Sixfold(tmp_path / "data")
+    file = tmp_path / "pipeline.yaml"
     assert "cannot read" in sixfold.run_failing("pipeline", "lint", str(file), code=2)
     file.write_text(RELEASE)
     assert "build: say-1 + say-2, then test" in sixfold.run_ok("pipeline", "lint", str(file))

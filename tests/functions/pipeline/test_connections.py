@@ -49,8 +49,12 @@ class Site:
     """A provider with the repository team/web, a working copy of it, and our gateway and functions."""
 
     def __init__(self, harness: Harness, provider: providers.Provider, http: httpx.AsyncClient, git: Git) -> None:
-        self.harness, self.provider, self.http, self.git = harness, provider, http, git
-        self.directory, self.repositories = git.home / "work", GitRepositories(harness.data_dir)
+        self.harness = harness
+        self.provider = provider
+        self.http = http
+        self.git = git
+        self.directory = git.home / "work"
+        self.repositories = GitRepositories(harness.data_dir)
         self.kind: Any = "github"
         self.secret = ""
 
@@ -84,7 +88,8 @@ class Site:
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
-    git, origin = Git(tmp_path, tmp_path), str(tmp_path / f"{REMOTE}.git")
+    git = Git(tmp_path, tmp_path)
+    origin = str(tmp_path / f"{REMOTE}.git")
     await git("init", "--bare", "--initial-branch=main", origin)
     await git("push", "origin", "main", cwd=await git.create_working_copy("work", origin))
     (tmp_path / "data").mkdir()
@@ -104,10 +109,13 @@ async def test_a_push_reaches_the_mirror_once_however_often_it_is_delivered(site
     """Connecting starts nothing. Forced pushes, tags and deletions follow, and a late delivery moves no ref back."""
     await site.connect(kind)
     assert [(event.ref, event.options) for event in await site.harness.emitted(GitPushed)] == [(MAIN, ["ci.skip"])]
-    first, feature, tag = await site.commit("1", MAIN), "refs/heads/feature", "refs/tags/v1"
+    first = await site.commit("1", MAIN)
+    feature = "refs/heads/feature"
+    tag = "refs/tags/v1"
     assert await site.deliver(push(kind, MAIN), push(kind, MAIN)) == [202, 202]
     await site.git("reset", "--hard", "HEAD^", cwd=site.directory)
-    forced, tagged = await site.commit("2", MAIN), await site.commit("3", tag)
+    forced = await site.commit("2", MAIN)
+    tagged = await site.commit("3", tag)
     branched = await site.commit("4", feature)
     await site.deliver(push(kind, MAIN), push(kind, tag), push(kind, feature))
     await site.git("push", "origin", f":{feature}", cwd=site.directory)
@@ -136,7 +144,8 @@ async def test_tags_that_are_reported_separately_count_as_one_push(site: Site) -
 async def test_each_change_of_a_pull_request_is_published_once_with_its_commits(site: Site, kind: str) -> None:
     """Also if all deliveries are replayed. The merge does not count as a push of the one who closed it."""
     await site.connect(kind)
-    base, first = await site.git.head(site.directory), await site.commit("1", "refs/heads/feature")
+    base = await site.git.head(site.directory)
+    first = await site.commit("1", "refs/heads/feature")
     deliveries = [pull_request(kind, "opened", first, 1)]
     await site.deliver(*deliveries)
     second = await site.commit("2", "refs/heads/feature")
@@ -161,7 +170,8 @@ async def test_each_change_of_a_pull_request_is_published_once_with_its_commits(
 async def test_a_fork_starts_something_only_if_allowed_and_never_as_one_of_our_branches(site: Site) -> None:
     """Connecting again changes the option, and keeps the webhook's secret."""
     await site.connect()
-    secret, commit = site.secret, await site.commit("1", "refs/pull/7/head")
+    secret = site.secret
+    commit = await site.commit("1", "refs/pull/7/head")
     opened = pull_request("github", "opened", commit, 1, source_repository="stranger/web")
     assert await site.deliver(opened) == [200]
     await site.connect(forks=True)
@@ -200,7 +210,8 @@ async def test_only_a_signed_and_valid_webhook_of_the_connected_repository_is_st
 
 async def test_a_new_repository_with_the_name_of_a_deleted_mirror_starts_no_pipeline_of_the_remote(site: Site) -> None:
     await site.connect()
-    kind, configuration = {"category": "Source", "provider": "GitHub"}, {"FullRepositoryId": REMOTE, "Branch": "main"}
+    kind = {"category": "Source", "provider": "GitHub"}
+    configuration = {"FullRepositoryId": REMOTE, "Branch": "main"}
     stages = [{"name": "source", "actions": [{"name": "source", "actionTypeId": kind, "configuration": configuration}]}]
     pipeline = catalog.PipelineEntry(
         declaration={"name": "shop", "stages": stages}, in_file=False, created_s=0, updated_s=0, defined=1
@@ -232,7 +243,8 @@ async def test_statuses_go_back_in_order_through_outages_and_no_topic_has_a_secr
     """A rejection that no retry can change is a dead letter, and the next status follows."""
     await site.connect(kind)
     site.provider.rejections = [(422, {}), (502, {}), (403, {"x-ratelimit-remaining": "0", "x-ratelimit-reset": "1"})]
-    commit, context = "1" * 40, "pipeline/" + "long" * 10
+    commit = "1" * 40
+    context = "pipeline/" + "long" * 10
     same: dict[str, Any] = {"commit": commit, "context": context, "description": "x" * 200, "url": "", "creator": ""}
     posted = [("web", "error"), ("web", "pending"), ("own", "pending"), ("web", "failure"), ("web", "success")]
     for name, state in posted:

@@ -129,7 +129,8 @@ class PipelineDriver:
         return msgspec.json.decode(self.emitted(BuildRequested, ActionRequested)[-1].work, type=Work)
 
 
-PLAIN, DONE = yaml(), "push; 1 make; 1 ship"
+PLAIN = yaml()
+DONE = "push; 1 make; 1 ship"
 LINT, DOCS = (f"{{name: {name}, category: Test, commands: [x], run_order: 1}}" for name in ("lint", "docs"))
 ORDERED = yaml(build=f"{{name: last, category: Test, commands: [x], run_order: 2}}, {LINT}, {DOCS}")
 ENTRY, SKIP = (yaml(ship=f"before_entry: {{result: {outcome}, rules: {RULE}}}") for outcome in ("FAIL", "SKIP"))
@@ -213,8 +214,10 @@ def test_executions_move_as_at_codepipeline(text: str, script: str, state: str) 
 
 
 PREVIEW = PLAIN.replace("production", "'preview-#{source.PullRequestId}'")
-APPROVAL, SMOKE = "{name: ask, category: Approval}", "{name: smoke, category: Test, commands: [x]}"
-APPROVAL_BEFORE, APPROVAL_AFTER = PLAIN.replace(SHIP, f"{APPROVAL}, {SHIP}"), PLAIN.replace(SHIP, f"{SHIP}, {APPROVAL}")
+APPROVAL = "{name: ask, category: Approval}"
+SMOKE = "{name: smoke, category: Test, commands: [x]}"
+APPROVAL_BEFORE = PLAIN.replace(SHIP, f"{APPROVAL}, {SHIP}")
+APPROVAL_AFTER = PLAIN.replace(SHIP, f"{SHIP}, {APPROVAL}")
 TWO_GROUPS = PLAIN.replace(SHIP, f"{SHIP}, {{name: more, category: Deploy, application: web, group: more}}")
 PULL_REQUEST_CASES = [
     (PLAIN, "pull a; pull b; push", "Running build make, Running build make, Running build make"),
@@ -296,7 +299,8 @@ def test_deployments_to_a_group_start_in_order_and_each_ref_ends_with_a_status(t
         return [(instance.number, run) for instance in active for run in instance.runs if run.status == "InProgress"]
 
     for pick in picks:
-        runs, (index, kind) = list_runs(), divmod(pick, 10)
+        runs = list_runs()
+        (index, kind) = divmod(pick, 10)
         if kind < 3 or not runs:
             line.do(["push", "push dev", "pull a", "pull b", "pull c"][index % 5])
         elif kind == 3:
@@ -409,7 +413,8 @@ def test_a_commit_message_becomes_neither_a_command_of_an_inline_buildspec_nor_t
 
 
 def test_a_rollback_goes_back_from_the_last_execution_that_did_not_skip_the_stage() -> None:
-    line, history = PipelineDriver(SKIP), client.History()
+    line = PipelineDriver(SKIP)
+    history = client.History()
     line.do("push; 1 make; 1 check; 1 ship; push; 2 make; 2 check; 2 ship; push dev; 3 make; 3 check Failed")
     for entry, state in {"web": line.machine.pipeline, **{f"web/{line[n].id}": line[n] for n in (1, 2, 3)}}.items():
         history.apply(PipelineStatusChanged(entry=entry, document=msgspec.json.encode(state).decode()))

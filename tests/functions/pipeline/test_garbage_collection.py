@@ -45,7 +45,8 @@ stages:
   - {name: deploy, actions: [{name: deploy, category: Deploy, application: web, group: production}]}
 """
 APPLICATIONS = ("web", "shop")
-REVISIONS_MAX, HISTORY_MAX = 2, 4
+REVISIONS_MAX = 2
+HISTORY_MAX = 4
 CAPABILITIES = load_catalog(only=("pipeline", "deploy")).capabilities
 
 
@@ -57,7 +58,9 @@ class Scenario:
     """Takes random steps on the real functions, plays the agent, and remembers what must be kept."""
 
     def __init__(self, world: World, seed: int) -> None:
-        self.world, self.harness, self.process = world, world.harness, world.harness.process
+        self.world = world
+        self.harness = world.harness
+        self.process = world.harness.process
         self.rng = random.Random(seed)
         self.repositories = GitRepositories(self.harness.data_dir)
         self.pipeline_id = to_pipeline_id(self.repositories.get_id("web"))
@@ -77,7 +80,8 @@ class Scenario:
         await self.world.run(f"{PIPELINE}# {self.pushes}\n", note=str(self.rng.randrange(8)))
 
     async def deploy_directory(self) -> None:
-        directory, deployment_id = self.world.directory.with_name("revision"), self.create_id()
+        directory = self.world.directory.with_name("revision")
+        deployment_id = self.create_id()
         bundle.pack(
             write_files(directory, hooks(AfterInstall=f"echo {self.rng.randrange(8)}")), directory.parent / "tgz"
         )
@@ -93,7 +97,8 @@ class Scenario:
         if not references:
             return
         digest = self.rng.choice(sorted({digest for _, digest in references}))
-        name, deployment_id = self.rng.choice(APPLICATIONS), self.create_id()
+        name = self.rng.choice(APPLICATIONS)
+        deployment_id = self.create_id()
         location = json.dumps({"s3Location": {"bucket": "sixfold", "key": digest, "bundleType": "tgz"}})
         request = self.rng.choice(
             [
@@ -155,13 +160,15 @@ class Scenario:
 
     async def delete_application(self) -> None:
         await self.run_agent()
-        name, deploy_catalog = self.rng.choice(APPLICATIONS), await catalog.read(self.process)
+        name = self.rng.choice(APPLICATIONS)
+        deploy_catalog = await catalog.read(self.process)
         if group := deploy_catalog.find_group(name, "production"):
             deletions = (catalog.GROUPS.delete(group.id), catalog.APPLICATIONS.delete(group.application_id))
             await catalog.write(self.process, *deletions)
 
     async def upload(self) -> None:
-        name, content = self.rng.choice("ab"), self.rng.choice(self.contents)
+        name = self.rng.choice("ab")
+        content = self.rng.choice(self.contents)
         if name not in self.lfs:
             await self.repositories.create(name)
         oid = hashlib.sha256(content).hexdigest()
@@ -277,7 +284,9 @@ async def test_repeated_deployments_of_a_revision_leave_the_previous_one_for_a_r
     monkeypatch.setattr(retention, "REVISIONS_MAX", REVISIONS_MAX)
     async with open_scenario(tmp_path, 0) as scenario:
         scenario.failure_rate = 0
-        objects, archive, digests = scenario.process.objects, tmp_path / "tgz", []
+        objects = scenario.process.objects
+        archive = tmp_path / "tgz"
+        digests = []
         for version in (1, 2, 3, 3, 3):
             bundle.pack(write_files(tmp_path / "revision", hooks(AfterInstall=f"echo {version}")), archive)
             deployment_id = scenario.create_id()
@@ -292,7 +301,8 @@ async def test_repeated_deployments_of_a_revision_leave_the_previous_one_for_a_r
 async def test_nothing_is_deleted_while_it_may_be_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(garbage_collection, "LOCK_TIMEOUT_S", 0.0)
     async with open_scenario(tmp_path, 0) as scenario:
-        process, objects = scenario.process, scenario.process.objects
+        process = scenario.process
+        objects = scenario.process.objects
         await scenario.push()
         await scenario.upload()
         [name] = scenario.lfs

@@ -13,7 +13,8 @@ from sixfold_functions.deploy import catalog as deploy_catalog
 
 pytestmark = pytest.mark.slow
 
-OPERATOR, ANN = "operator:bootstrap", "user:ann"
+OPERATOR = "operator:bootstrap"
+ANN = "user:ann"
 BUILD = """\
 version: 1
 on: {branches: ["**"]}

@@ -37,7 +37,8 @@ async def push(world: World, *arguments: str) -> None:
 
 async def create_branch(world: World, name: str, option: str) -> None:
     """Pushes the working copy's commit with a push option, which a push to a directory cannot carry."""
-    ref, commit = f"refs/heads/{name}", await world.git.head(world.directory)
+    ref = f"refs/heads/{name}"
+    commit = await world.git.head(world.directory)
     await world.git("push", "--quiet", "--force", "origin", f"HEAD:{ref}", cwd=world.directory)
     await world.harness.publish(
         GitPushed(repository="web", ref=ref, old=NO_COMMIT, new=commit, pusher="", pushed_at_ms=1, options=[option])
@@ -67,7 +68,8 @@ async def change_pull(world: World, number: int, base: str, change: str = "OPEN"
 async def read_check(world: World, number: int, pipeline: str = "web") -> str:
     await world.harness.until_idle()
     view = await world.harness.process.view(statuses.TOPIC.name, statuses.Statuses)
-    repository_id, commit = GitRepositories(world.harness.data_dir).get_id("web"), await world.git.head(world.directory)
+    repository_id = GitRepositories(world.harness.data_dir).get_id("web")
+    commit = await world.git.head(world.directory)
     checks = view.get_for_pull_request(repository_id, commit, str(number), f"refs/heads/topic{number}")
     status = checks.get(f"pipeline/{pipeline}")
     return f"{status.state}: {status.description}" if status else "missing"
@@ -160,7 +162,8 @@ async def amend(world: World, message: str) -> str:
 
 
 async def test_a_forced_push_that_stops_an_execution_starts_its_replacement_whatever_the_paths(world: World) -> None:
-    text, topic = f"mode: PARALLEL\n{PUSHES}", "refs/heads/topic"
+    text = f"mode: PARALLEL\n{PUSHES}"
+    topic = "refs/heads/topic"
     declaration = json.loads(msgspec.json.encode(definition.parse(text.encode(), "web"))) | {"name": "api"}
     declaration["roleArn"] = "arn:aws:iam::000000000000:role/api"
     await world.harness.publish(role("api", {"Action": "*", "Resource": "*"}, pipeline="api"))
@@ -186,7 +189,8 @@ async def test_a_forced_push_that_stops_an_execution_starts_its_replacement_what
     await push_and_expect(replacement)
     await world.git.commit(world.directory, "src", "2")
     await world.git("push", "--quiet", "origin", f"HEAD:{topic}", cwd=world.directory)
-    skipped, amended = await world.git.head(world.directory), await amend(world, "Changes src since the merge base")
+    skipped = await world.git.head(world.directory)
+    amended = await amend(world, "Changes src since the merge base")
     await world.git("push", "--quiet", "--force", "origin", f"HEAD:{topic}", cwd=world.directory)
     await world.harness.publish(
         GitPushed(repository="web", ref=topic, old=skipped, new=amended, pusher="", pushed_at_ms=1)

@@ -33,7 +33,8 @@ def test_retention_is_set_and_shown(cloud: Cloud) -> None:
 
 
 def test_gc_deletes_what_its_dry_run_lists(tmp_path: Path) -> None:
-    sixfold, digest = Sixfold(tmp_path / "data"), hashlib.sha256(b"large").hexdigest()
+    sixfold = Sixfold(tmp_path / "data")
+    digest = hashlib.sha256(b"large").hexdigest()
     repositories = GitRepositories(sixfold.data_dir)
 
     async def delete_repository_with_object() -> None:

@@ -72,7 +72,8 @@ def build_change(description: str, old: str, new: str, options: tuple[str, ...] 
 @pytest.mark.slow
 async def test_filters_decide_what_starts_a_pipeline_and_say_why_not(harness: Harness, world: World) -> None:
     await harness.stop()
-    commits, without_pipeline = {}, await world.git.head(world.directory)
+    commits = {}
+    without_pipeline = await world.git.head(world.directory)
     for on in dict.fromkeys(case[0] for case in FILTERS):
         old = await world.git.commit(world.directory, "pipeline.yaml", f"on: {on}\n{GATE}")
         commits[on] = old, await world.git.commit(world.directory, "docs/a.md", on)
@@ -207,7 +208,8 @@ async def test_old_executions_are_dropped_and_a_deleted_pipeline_leaves_only_its
     await client.send(harness.process, PipelineSignalled(pipeline=pipeline_id, signal="retain", actor="x", option="2"))
     retained = [(execution.number, execution.phase.value) for execution in await world.executions()]
     assert retained == [(5, "Waiting"), (4, "Superseded"), (1, "Running")]
-    oldest, web = (await world.executions())[-1].id, (await world.executions())[-1].pipeline_id
+    oldest = (await world.executions())[-1].id
+    web = (await world.executions())[-1].pipeline_id
     await client.send(harness.process, PipelineSignalled(pipeline=web, signal="abandon", actor="x", execution=oldest))
     await harness.until_idle()
     assert [execution.number for execution in await world.executions()] == [5, 4]

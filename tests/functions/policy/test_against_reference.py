@@ -110,8 +110,10 @@ def compare(operator: str, value: str, expected: str, context: Context) -> bool:
     if operator == "Bool":
         return value.lower() in ("true", "false") and value.lower() == expected.lower()
     if operator in ("ArnEquals", "ArnLike"):
-        left, right = value.split(":"), expected.split(":")
-        left, right = [*left[:5], ":".join(left[5:])], [*right[:5], ":".join(right[5:])]
+        left = value.split(":")
+        right = expected.split(":")
+        left = [*left[:5], ":".join(left[5:])]
+        right = [*right[:5], ":".join(right[5:])]
         return value.startswith("arn:") and all(matches_wildcard(right[index], left[index], 0) for index in range(6))
     if operator == "IpAddress":
         try:
@@ -120,7 +122,8 @@ def compare(operator: str, value: str, expected: str, context: Context) -> bool:
             return False
     for kind, read in (("Numeric", parse_number), ("Date", parse_time)):
         if operator.startswith(kind):
-            left_, right_ = read(value), read(expected)
+            left_ = read(value)
+            right_ = read(expected)
             if left_ is None or right_ is None:
                 return False
             order = "Equals" if left_ == right_ else "LessThan" if left_ < right_ else "GreaterThan"
@@ -173,7 +176,8 @@ def as_list(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-CASES, REQUESTS = 10_000, 5
+CASES = 10_000
+REQUESTS = 5
 """Cases in all, and with the same policies."""
 ROOT = "arn:aws:iam::000000000000:root"
 ROLES = ("arn:aws:iam::000000000000:role/a", "arn:aws:iam::000000000000:role/b/c")
@@ -291,7 +295,8 @@ def test_two_engines_agree_on_ten_thousand_random_cases() -> None:
             )
         context = {key: [rng.choice(REQUEST_VALUES) for _ in range(rng.choice((0, 1, 1, 1, 2, 3)))] for key in KEYS}
         context = {key: values for key, values in context.items() if rng.randrange(3)}
-        action, resource = rng.choice(ACTIONS), rng.choice(RESOURCES)
+        action = rng.choice(ACTIONS)
+        resource = rng.choice(RESOURCES)
         principals = {("AWS", name) for name in rng.sample((*ROLES, ROOT), rng.randrange(3))}
         callers = [policy.Principal(*pair) for pair in principals]
         request = policy.Request(action, resource, context, callers)

@@ -79,7 +79,8 @@ def test_a_passphrase_opens_what_it_sealed(tmp_path: Path, monkeypatch: pytest.M
     with pytest.raises(root_key.RootKeyError, match="expected at least 12"):
         root_key.create(tmp_path, passphrase="short", cost=CHEAP)
     path = root_key.create(tmp_path, passphrase=PASSPHRASE, cost=CHEAP)
-    before, root = path.read_bytes(), root_key.open_root(tmp_path, passphrase=PASSPHRASE)
+    before = path.read_bytes()
+    root = root_key.open_root(tmp_path, passphrase=PASSPHRASE)
     with pytest.raises(root_key.RootKeyError, match="sixfold kms unseal"):
         open_or_create(tmp_path)
     file = tmp_path / "passphrase"

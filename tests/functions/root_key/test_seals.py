@@ -23,8 +23,10 @@ from sixfold_functions.shared.root_key.seals.passphrase import Cost, PassphraseS
 from sixfold_functions.shared.root_key.seals.pkcs11 import TokenSeal
 from sixfold_functions.shared.root_key.seals.seal import RootKeyError, Seal, SealedError, UnsealSecret
 
-CONTENT, AAD = b"every other key" * 40, b"what the file says in clear"
-PASSPHRASE, PIN = "correct horse battery", "482915"
+CONTENT = b"every other key" * 40
+AAD = b"what the file says in clear"
+PASSPHRASE = "correct horse battery"
+PIN = "482915"
 
 
 @dataclass
@@ -87,7 +89,8 @@ def softhsm_module() -> str:
 def softhsm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A token of this test's own."""
     require("softhsm2-util")
-    tokens, config = tmp_path / "tokens", tmp_path / "softhsm2.conf"
+    tokens = tmp_path / "tokens"
+    config = tmp_path / "softhsm2.conf"
     tokens.mkdir()
     config.write_text(f"directories.tokendir = {tokens}\nobjectstore.backend = file\nlog.level = ERROR\n")
     monkeypatch.setenv("SOFTHSM2_CONF", str(config))
@@ -134,7 +137,8 @@ def test_what_a_seal_wraps_another_process_unwraps_once_it_is_open(case: SealCas
 
 
 def test_closed_seal_rejects_immediately(case: SealCase) -> None:
-    wrapped, reloaded = case.seal.wrap(CONTENT, AAD), case.reload()
+    wrapped = case.seal.wrap(CONTENT, AAD)
+    reloaded = case.reload()
     for attempt in (
         partial(reloaded.wrap, CONTENT, AAD),
         partial(reloaded.unwrap, wrapped, AAD),
@@ -149,7 +153,8 @@ def test_closed_seal_rejects_immediately(case: SealCase) -> None:
 
 
 def test_wrong_secret_opens_nothing(case: SealCase) -> None:
-    wrapped, reloaded = case.seal.wrap(CONTENT, AAD), case.reload()
+    wrapped = case.seal.wrap(CONTENT, AAD)
+    reloaded = case.reload()
     if case.wrong is None:
         assert reloaded.kind == "key-file", "only a key file needs nothing"
         return

@@ -257,7 +257,8 @@ async def test_an_import_keeps_ids_and_versions(registry: RunningRegistry) -> No
 
 
 async def test_a_soft_deletion_hides_and_a_hard_one_removes(registry: RunningRegistry) -> None:
-    first, second = await registry.register("a", V1), await registry.register("a", V2)
+    first = await registry.register("a", V1)
+    second = await registry.register("a", V2)
     assert await registry.request("DELETE", "/subjects/a/versions/1") == 1
     assert await registry.request_error("DELETE", "/subjects/a/versions/1") == (404, 40406)
     assert await registry.request_error("GET", "/subjects/a/versions/1") == (404, 40402)

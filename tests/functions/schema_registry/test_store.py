@@ -29,7 +29,8 @@ def schema(name: str, *fields: str) -> dict[str, Any]:
 
 
 async def test_a_gateway_that_starts_again_knows_everything(bus_location: buses.BusLocation) -> None:
-    subject, name = f"again-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
+    subject = f"again-{uuid.uuid4().hex}"
+    name = f"R{uuid.uuid4().hex}"
     async with local_server.serve_registry(bus_location) as first:
         ids = [(await first.register(subject, schema(name, *"abc"[:count])))["id"] for count in (1, 2, 3)]
         await first.request("DELETE", f"/subjects/{subject}/versions/2")
@@ -43,7 +44,8 @@ async def test_a_gateway_that_starts_again_knows_everything(bus_location: buses.
 
 
 async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(bus_location: buses.BusLocation) -> None:
-    subject, name = f"race-{uuid.uuid4().hex}", f"R{uuid.uuid4().hex}"
+    subject = f"race-{uuid.uuid4().hex}"
+    name = f"R{uuid.uuid4().hex}"
     async with local_server.serve_registry(bus_location) as one, local_server.serve_registry(bus_location) as two:
         await one.request("PUT", f"/config/{subject}", {"compatibility": "NONE"})
         responses = await asyncio.gather(
@@ -161,7 +163,8 @@ def test_concurrent_gateways_crashes_and_compaction_lose_nothing(steps: list[tup
         gateway = gateways[number]
         if verb == "decide" and not gateway.pending_events:
             gateway.read()
-            gateway.subject, gateway.sent = subject, subjects.parse_schema(build_body(text))
+            gateway.subject = subject
+            gateway.sent = subjects.parse_schema(build_body(text))
             gateway.decide()
         elif verb == "write":
             change = gateway.write()

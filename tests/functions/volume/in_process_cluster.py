@@ -275,7 +275,8 @@ class FaultyBus:
 
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Any:
         channel = self._bus.channel(partition, offset)
-        store, receive = channel.store, channel.receive
+        store = channel.store
+        receive = channel.receive
 
         async def faulty_store(records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
             topic = records[0].topic
@@ -292,7 +293,8 @@ class FaultyBus:
             records = await receive(**options)
             return [] if partition in self._silent else records
 
-        channel.store, channel.receive = faulty_store, filtered_receive  # type: ignore[method-assign]
+        channel.store = faulty_store  # type: ignore[method-assign]
+        channel.receive = filtered_receive  # type: ignore[method-assign]
         return channel
 
     def heal(self) -> None:
@@ -317,7 +319,8 @@ class BadSectors:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._bad: set[tuple[int, int]] = set()
         """Inode and number of each."""
-        read_at, write_at = OsFile.read_at, OsFile.write_at
+        read_at = OsFile.read_at
+        write_at = OsFile.write_at
 
         def read(file: OsFile, position: int, size: int) -> bytes:
             if self._bad and self._bad & self._sectors(file, position, min(size, file.size() - position)):

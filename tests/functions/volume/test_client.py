@@ -421,7 +421,8 @@ async def test_no_later_record_is_applied_after_apply_has_raised() -> None:
 
 
 async def test_a_change_of_node_does_not_interrupt_apply(volume: InProcessVolume) -> None:
-    faulty, moves = FaultyBus(volume.bus), list[asyncio.Task[None]]()
+    faulty = FaultyBus(volume.bus)
+    moves = list[asyncio.Task[None]]()
 
     async def slow(point: ConsistencyPoint) -> None:
         moves.append(asyncio.create_task(replica._follow()))

@@ -100,8 +100,10 @@ def search(directory: Path, secret: bytes) -> set[str]:
 
 
 def test_a_record_with_any_bit_flipped_is_rejected() -> None:
-    key_id, data_key = "ab" * cipher.KEY_ID_BYTES, os.urandom(32)
-    record, decryptor = cipher.Encryptor(key_id, data_key).encrypt(SECRET), cipher.Decryptor(data_key)
+    key_id = "ab" * cipher.KEY_ID_BYTES
+    data_key = os.urandom(32)
+    record = cipher.Encryptor(key_id, data_key).encrypt(SECRET)
+    decryptor = cipher.Decryptor(data_key)
     assert len(record) == len(SECRET) + cipher.OVERHEAD_BYTES == len(SECRET) + 56
     assert (cipher.parse_key_id(record), decryptor.decrypt(record)) == (key_id, SECRET)
     assert decryptor.decrypt(record, b"another purpose") is None
@@ -252,7 +254,8 @@ async def test_running_clients_follow_rotations_and_survive_an_outage_of_kms(
 @pytest.mark.slow
 @pytest.mark.integrity
 async def test_limits_are_those_of_the_plaintext_and_changed_records_are_named(volume: InProcessVolume) -> None:
-    largest, settings = os.urandom(512 * 1024), volumes.read_settings({"kms-key": KMS_KEY}, os.environ)
+    largest = os.urandom(512 * 1024)
+    settings = volumes.read_settings({"kms-key": KMS_KEY}, os.environ)
     async with volumes.VolumeWriter(volume.bus, registry=volume.registry, name="w", key_settings=settings) as writer:
         await writer.append([largest])
         with pytest.raises(volumes.VolumeLimitError, match="a record has 524289 bytes; the maximum is 524288"):
@@ -344,7 +347,8 @@ async def test_moved_parts_of_a_snapshot_and_damaged_keys_of_a_backup_are_found(
 ) -> None:
     monkeypatch.setattr(snapshots, "PART_BYTES", 1)
     store = tmp_path / "store"
-    owner, backup = volumes.Backup(volume.process("owner"), url=str(store)), open_archive(store)
+    owner = volumes.Backup(volume.process("owner"), url=str(store))
+    backup = open_archive(store)
     await volume.start("writer")
     await append(volume, SECRET)
     snapshot = await owner.save(1, chunks(b"abc"))
@@ -401,7 +405,8 @@ def fill(sixfold: commands.Sixfold, volume: str, secret: bytes) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.integrity
 def test_no_file_of_bus_nodes_or_backup_has_a_record_of_an_encrypted_volume(tmp_path: Path) -> None:
-    sixfold, public = commands.Sixfold(tmp_path / "data"), b"a record of the unencrypted volume"
+    sixfold = commands.Sixfold(tmp_path / "data")
+    public = b"a record of the unencrypted volume"
     up = "up", "--port", "0", "--without", "deploy.agent"
     with commands.running(Encrypted(sixfold.data_dir), *up, ready="gateway running"):
         log = sixfold.data_dir / "logs" / "volume.writer.log"

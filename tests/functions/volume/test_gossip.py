@@ -180,7 +180,8 @@ async def test_a_node_that_lacks_much_gets_it_from_its_peers_and_the_end_from_th
 
 
 def test_a_node_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_lacked() -> None:
-    gossip_plan, now = plan(), 0.0
+    gossip_plan = plan()
+    now = 0.0
     for _ in range(2 * len(PEERS)):
         now, request = wait_for_request(gossip_plan, log_summary(0, missing=20), until=1e3, start=now)
         gossip_plan.on_reply(request, None if request.records else ack(request.peer, 50), log_summary(0, missing=20))
@@ -191,7 +192,9 @@ def test_a_node_comes_back_to_peers_that_were_ahead_and_could_not_serve_what_it_
 
 
 def test_a_node_comes_back_to_a_peer_that_had_a_gap_itself_and_is_ahead_once_that_is_filled() -> None:
-    gossip_plan, summary, now = plan(), log_summary(12), 0.0
+    gossip_plan = plan()
+    summary = log_summary(12)
+    now = 0.0
     behind = {"b1": ack("b1", 10, missing=(11, 12))}
     for _ in 2 * PEERS:
         now, request = wait_for_request(gossip_plan, summary, until=now + 7.0, start=now)
@@ -283,7 +286,8 @@ async def test_four_lost_directories_stop_a_volume_until_an_operator_trusts_the_
 async def test_a_reply_that_waits_for_a_peers_broker_holds_up_no_other(
     volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publish, requests = volume.bus.publish, placement.topics(volume.name).node_requests
+    publish = volume.bus.publish
+    requests = placement.topics(volume.name).node_requests
 
     async def without_a1(records: Sequence[NewRecord]) -> list[Position]:
         if (records[0].topic, records[0].partition) == (requests, 0):

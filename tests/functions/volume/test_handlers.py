@@ -35,7 +35,8 @@ class TopicRecorder:
     def channel(self, partition: TopicPartition, offset: int | None = None) -> Any:
         self.reads.add(partition.topic)
         channel: Any = self._bus.channel(partition, offset)
-        store, send = channel.store, channel.send
+        store = channel.store
+        send = channel.send
 
         async def record_and_store(records: Sequence[NewRecord], partitions: Sequence[int]) -> None:
             self.writes.update(record.topic for record in records)
@@ -45,7 +46,8 @@ class TopicRecorder:
             self.writes.add(record.topic)
             await send(record)
 
-        channel.store, channel.send = record_and_store, record_and_send
+        channel.store = record_and_store
+        channel.send = record_and_send
         return channel
 
 

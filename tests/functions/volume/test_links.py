@@ -56,7 +56,8 @@ def split(data: bytes, cuts: Sequence[int]) -> list[bytes]:
 def test_a_node_takes_from_a_frame_what_it_takes_from_the_stored_batch(
     shapes: list[tuple[int, bool, list[int]]], cuts: list[int]
 ) -> None:
-    batches, lsn = [], 0
+    batches = []
+    lsn = 0
     for count, ends_append, offsets in shapes:
         plain = batch(lsn + 1, lsn + count, vdl=lsn, points=None if ends_append else [], low=3)
         numbers = {"request_last_lsns": offsets, "request_sizes": offsets, "request_offsets": offsets}
@@ -160,7 +161,9 @@ def test_a_silent_node_delays_one_batch_by_two_ticks() -> None:
 
 @pytest.mark.parametrize(("behind", "spare_writes"), [(1, 4), (2, 18)])
 def test_under_load_spares_get_batches_seldom_unless_the_first_nodes_are_slow(behind: int, spare_writes: int) -> None:
-    recorded, writes, merged = RecordedRouter(), 0, 0
+    recorded = RecordedRouter()
+    writes = 0
+    merged = 0
     for lsn in range(1, 11):
         recorded.send(lsn)
         merged += len(recorded.router.tick(max(lsn - behind, 0), 0))
@@ -189,7 +192,8 @@ def test_during_a_replacement_the_first_nodes_are_a_quorum_of_both_sets() -> Non
 
 @given(ranges=st.lists(st.tuples(st.integers(1, 12), st.integers(0, 5)), max_size=12))
 def test_a_replica_applies_overlapping_batches_once_and_sees_the_gap_after_them(ranges: list[tuple[int, int]]) -> None:
-    replica, received = Replica("default"), {0}
+    replica = Replica("default")
+    received = {0}
     for first_lsn, more in ranges:
         lsns = list(range(first_lsn, first_lsn + more + 1))
         replica.on_redo(batch(first_lsn, lsns[-1], vdl=20, points=lsns))
@@ -216,7 +220,8 @@ async def read_batches(volume: InProcessVolume, topic: str) -> list[VolumeRedoBa
 async def test_appends_and_requests_bypass_the_redo_topic_and_readers_get_each_once(
     volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    records, applied = [b"%d" % number for number in range(60)], list[bytes]()
+    records = [b"%d" % number for number in range(60)]
+    applied = list[bytes]()
     replica = VolumeReplica(volume.bus, registry=volume.registry, apply=lambda point: applied.extend(point.records))
     async with volume.writer(settings=LONG_TIMEOUTS) as writer, volume.client() as client, replica:
         writer.start_task(asyncio.create_task(AppendRequests(writer).run()))

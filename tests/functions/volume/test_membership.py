@@ -95,7 +95,8 @@ def test_a_membership_is_the_same_after_its_event() -> None:
 @st.composite
 def histories(draw: st.DrawFn) -> list[Membership]:
     """Every membership that a volume goes through, committed and not: some replacements, some of them undone."""
-    current, history = INITIAL, [INITIAL]
+    current = INITIAL
+    history = [INITIAL]
     for _ in range(draw(st.integers(1, 4))):
         joint = current.start_replacement(draw(st.sampled_from(current.members)))
         over = joint.commit().finish_replacement() if draw(st.booleans()) else joint.commit().undo_replacement()
@@ -199,7 +200,8 @@ def test_the_second_step_comes_once_the_new_node_counts() -> None:
 
 
 def test_nodes_are_notified_until_they_have_the_membership() -> None:
-    notifier, joint = MembershipNotifier(retry_s=1.0), INITIAL.start_replacement("a2").with_epoch(E1)
+    notifier = MembershipNotifier(retry_s=1.0)
+    joint = INITIAL.start_replacement("a2").with_epoch(E1)
     tracker = QuorumTracker(epoch=E1)
     for node in ("a1", "b1"):
         tracker.on_ack(ack(node, 9))
@@ -221,10 +223,8 @@ def test_nodes_are_notified_until_they_have_the_membership() -> None:
 
 
 def test_a_removed_node_is_notified_a_few_times_and_again_after_its_next_ack() -> None:
-    notifier, final = (
-        MembershipNotifier(),
-        INITIAL.start_replacement("a2").commit().finish_replacement().commit().with_epoch(E1),
-    )
+    notifier = MembershipNotifier()
+    final = INITIAL.start_replacement("a2").commit().finish_replacement().commit().with_epoch(E1)
     tracker = QuorumTracker(epoch=E1, membership=final)
     for node in ("a2", "a4"):
         notifier.on_non_member_ack(ack(node, 9))

@@ -75,7 +75,8 @@ def test_appends_are_sent_in_batches_within_the_limits(
 
 def test_an_append_waits_until_it_is_wholly_in_batches_and_can_be_withdrawn_only_without_an_lsn() -> None:
     writer_sequencer = sequencer(batch_bytes_max=4, window_bytes_max=4)
-    cut, second = Append([b"xx"] * 3, "cut"), Append([b"yyy"], "second")
+    cut = Append([b"xx"] * 3, "cut")
+    second = Append([b"yyy"], "second")
     writer_sequencer.offer(cut)
     writer_sequencer.offer(second)
     batches(writer_sequencer)

@@ -74,12 +74,16 @@ STEPS = st.tuples(
 
 @given(st.lists(STEPS, max_size=60))
 def test_the_low_water_mark_never_decreases_or_passes_a_reader(steps: list[tuple[str, str, int, float]]) -> None:
-    points, now, durable, mark = ReadPoints(10.0), 0.0, 0, 0
+    points = ReadPoints(10.0)
+    now = 0.0
+    durable = 0
+    mark = 0
     points.update_low_water(durable, now)
     alive: dict[str, tuple[int, float]] = {}  # each reader's LSN, and when it was last heard
     for action, reader, written, passed_s in steps:
         lsn, reported_at = alive.get(reader, (durable, now))
-        now, durable = now + passed_s, durable + written
+        now = now + passed_s
+        durable = durable + written
         if action == "hold":
             if points.update(reader, lsn, now):
                 alive[reader] = lsn, now
@@ -262,7 +266,8 @@ async def test_a_log_stays_as_large_as_its_rule_says(volume: InProcessVolume, mo
 async def test_records_go_once_they_are_older_than_the_rule_says_and_none_before(volume: InProcessVolume) -> None:
     async with volume.writer() as writer:
         await append_batches(writer, 30)
-        last_lsn, at_ms = writer.durable_lsn, clocks.now_ms(CLOCK)
+        last_lsn = writer.durable_lsn
+        at_ms = clocks.now_ms(CLOCK)
         await rule(volume, age_ms=3_600_000)
         await append_batches(writer, 10)
         assert await floors(volume) == {0}
@@ -341,12 +346,14 @@ class TrimmedVolume:
 
     def directory_bytes(self, node: str) -> int:
         """Of all files in the node's directory."""
-        disk, directory = self.world.disks[node], Path("/volume") / node
+        disk = self.world.disks[node]
+        directory = Path("/volume") / node
         return sum(disk.size(directory / name) for name in disk.names(directory))
 
     def is_caught_up(self) -> bool:
         """Whether node a1 has the records that b1 has, as far as both keep them."""
-        own, others = self.records("a1"), self.records("b1")
+        own = self.records("a1")
+        others = self.records("b1")
         shared = min(len(own), len(others))
         ends = {self.world.nodes[node].acceptor.prefix.complete_lsn for node in ("a1", "b1")}
         return own[len(own) - shared :] == others[len(others) - shared :] and len(ends) == 1
@@ -469,13 +476,15 @@ def test_a_torn_slot_of_the_floor_leaves_the_other(collected: TrimmedVolume) -> 
 @pytest.mark.slow
 @pytest.mark.integrity
 def test_a_loss_of_power_at_any_point_of_a_collection_loses_nothing() -> None:
-    change, is_finished = 0, False
+    change = 0
+    is_finished = False
     while not is_finished:
         change += 1
         trimmed_volume = TrimmedVolume(backup_lsn=0)
         trimmed_volume.write(120)
         trimmed_volume.backup_lsn = ALL
-        a1, disk = trimmed_volume.world.nodes["a1"], trimmed_volume.world.disks["a1"]
+        a1 = trimmed_volume.world.nodes["a1"]
+        disk = trimmed_volume.world.disks["a1"]
         a1.acceptor.backup_lsn = ALL
         simulated_nodes.crash_at(disk, change)
         with contextlib.suppress(simulated_nodes.Crash):
@@ -513,7 +522,8 @@ def test_a_node_whose_disk_is_full_collects_garbage_at_its_start() -> None:
 
 
 def test_a_torn_beginning_of_a_segment_is_written_again_with_all_that_the_node_knows(collected: TrimmedVolume) -> None:
-    world, disk = collected.world, collected.world.disks["a1"]
+    world = collected.world
+    disk = collected.world.disks["a1"]
     before = world.nodes["a1"].position
     assert before > 0
     world.nodes["a1"]._log.roll()
@@ -529,7 +539,8 @@ def test_a_torn_beginning_of_a_segment_is_written_again_with_all_that_the_node_k
 
 def test_a_node_that_lost_its_directory_begins_where_the_node_begins_that_keeps_most() -> None:
     trimmed_volume = TrimmedVolume(trimmed_lsn=0)
-    world, c1 = trimmed_volume.world, trimmed_volume.world.nodes["c1"]
+    world = trimmed_volume.world
+    c1 = trimmed_volume.world.nodes["c1"]
     trimmed_volume.write(150)
     trimmed_volume.trim(200)
     c1.collector.collect = lambda: False  # type: ignore[method-assign]
@@ -546,7 +557,8 @@ def test_a_node_that_lost_its_directory_begins_where_the_node_begins_that_keeps_
 
 def test_where_a_log_begins_is_known_exactly() -> None:
     collected = TrimmedVolume(trimmed_lsn=0)
-    world, rng = collected.world, collected.world.rng
+    world = collected.world
+    rng = collected.world.rng
     world.nodes["c2"].collector.collect = lambda: False  # type: ignore[method-assign]
     compacted_lsns: set[int] = set()
     for number in range(8):
@@ -560,7 +572,8 @@ def test_where_a_log_begins_is_known_exactly() -> None:
         world.unreliable = 0.0
         collected.follow(f"w{number + 1}")
         collected.trim(collected.writer.tracker.durable_lsn - 30)
-        ends, end = {0: LogEnd()}, LogEnd()
+        ends = {0: LogEnd()}
+        end = LogEnd()
         for batch in collected.batches("c2"):
             end = end.after(to_entry(batch, None))
             ends[end.last_lsn] = end

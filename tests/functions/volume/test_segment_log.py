@@ -172,7 +172,8 @@ def test_an_index_closes_the_new_file_that_does_not_fit_on_the_disk() -> None:
     disk.room_bytes = 0
     with mock.patch.object(LossyFile, "close") as close:
         assert (rows.truncate_prefix(0, 0), close.call_count) == (False, 1)
-    disk.room_bytes, disk.sync_errors = None, [None, OSError(errno.ENOSPC, "the directory is not synced")]
+    disk.room_bytes = None
+    disk.sync_errors = [None, OSError(errno.ENOSPC, "the directory is not synced")]
     with pytest.raises(LogFullError):  # the old file is already replaced
         rows.truncate_prefix(0, 0)
 
@@ -181,7 +182,8 @@ def test_an_index_closes_the_new_file_that_does_not_fit_on_the_disk() -> None:
 def test_a_node_notices_that_its_disk_has_filled_up(
     free_bytes: int, later_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock, free = StillClock(), [0, free_bytes]
+    clock = StillClock()
+    free = [0, free_bytes]
     monkeypatch.setattr("sixfold_functions.volume.disk.disk_usage", lambda _: (free.pop(), 1 << 40))
     space = FreeSpace(Path("a1"), "a1", clock)
     assert space.has_space_for(batch(1, 1))
@@ -209,7 +211,8 @@ def test_a_batch_of_records_costs_one_fsync_and_gives_one_acknowledgement() -> N
     simulated, writer = world()
     for _ in range(7):
         writer.append()
-    before, ack_count = simulated.disks["a1"].syncs, len(simulated.acks)
+    before = simulated.disks["a1"].syncs
+    ack_count = len(simulated.acks)
     simulated.deliver("a1")
     assert simulated.disks["a1"].syncs == before + 1
     assert len(simulated.acks) == ack_count + 1
@@ -391,8 +394,10 @@ def test_an_intact_log_has_nothing_to_repair() -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_damage_anywhere_in_a_full_segment_is_found_and_repaired_in_place(seed: int) -> None:
     """A flipped bit, or several frames in a row, up to the segment's end."""
-    rng, world = random.Random(seed), build_world()
-    before, disk = node_snapshot(world), world.disks["a1"]
+    rng = random.Random(seed)
+    world = build_world()
+    before = node_snapshot(world)
+    disk = world.disks["a1"]
     path, starts = frame_boundaries(world, rng.randrange(1, len(disk.segments()) - 1))
     first = rng.randrange(1, len(starts) - 1)
     last = (first + 1, rng.randrange(first + 1, len(starts)), len(starts) - 1)[seed % 3]
@@ -458,7 +463,8 @@ def test_a_batch_of_another_history_is_not_taken() -> None:
 def test_index_rows_that_are_damaged_or_point_to_another_batch_are_rewritten() -> None:
     world = build_world()
     restart(world)
-    repair, before = world.nodes["a1"].create_segment_repair(), node_snapshot(world)[1]
+    repair = world.nodes["a1"].create_segment_repair()
+    before = node_snapshot(world)[1]
     repair.rows.sync()
     damaged = [0, 70, 71, 72, len(before) - 1]
     for number in damaged:
@@ -492,7 +498,8 @@ def test_rows_that_point_into_known_damage_are_not_taken_for_wrong() -> None:
 
 def test_segments_may_be_deleted_during_a_repair() -> None:
     world, damage = build_damaged_world()
-    repair, wrong = world.nodes["a1"].create_segment_repair(), [140]
+    repair = world.nodes["a1"].create_segment_repair()
+    wrong = [140]
     repair.rows.sync()
     steps = repair_rows(repair, wrong)
     next(steps)

@@ -26,7 +26,8 @@ async def test_a_standby_waits_for_silence_on_a_bus_that_responds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, for_a_minute: str
 ) -> None:
     async with in_process_cluster.open_volume(tmp_path, *topics.build_specs("default")) as volume:
-        ack, offsets = [NewRecord(placement.topics("default").acks, b"", partition=0)], volume.bus.offsets
+        ack = [NewRecord(placement.topics("default").acks, b"", partition=0)]
+        offsets = volume.bus.offsets
 
         class Clock:
             now_s = 0.0

@@ -43,7 +43,8 @@ def run_process(disk: LossyDisk, rng: random.Random, records: list[bytes], in_do
     try:
         log, stored = open_log(disk)
         assert stored in (records, records + in_doubt)
-        records[:], in_doubt[:] = stored, []
+        records[:] = stored
+        in_doubt[:] = []
         for _ in range(rng.randrange(12)):
             size = rng.choice([1, 40, 300, 1200, 9000])
             in_doubt.append(rng.randbytes(8) + rng.choice([bytes(size), rng.randbytes(size)]))
@@ -92,7 +93,8 @@ def check_damage_is_reported(disk: LossyDisk, rng: random.Random, record: bytes,
 @pytest.mark.parametrize("seeds", [range(first, first + 100) for first in (0, 100)], ids=str)
 def test_a_torn_write_is_cut_off_and_a_damaged_frame_is_reported(seeds: range) -> None:
     for seed in seeds:
-        rng, disk = random.Random(seed), LossyDisk()
+        rng = random.Random(seed)
+        disk = LossyDisk()
         records: list[bytes] = []
         in_doubt: list[bytes] = []
         for _ in range(10):
@@ -113,9 +115,11 @@ def test_a_torn_write_is_cut_off_and_a_damaged_frame_is_reported(seeds: range) -
 
 def test_bytes_that_a_start_cut_off_never_come_back() -> None:
     for seed in range(30):
-        rng, disk = random.Random(seed), LossyDisk()
+        rng = random.Random(seed)
+        disk = LossyDisk()
         log, _ = open_log(disk)
-        path, start = log.path(1), log.size
+        path = log.path(1)
+        start = log.size
         disk.write(path, disk.open(path).read_at(0, start) + b"torn" * 100)
         log = simulated_nodes.log(disk)
         list(log.replay())

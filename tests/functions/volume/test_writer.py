@@ -214,7 +214,8 @@ async def test_nodes_read_a_partition_that_was_recreated(volume: InProcessVolume
 
 
 async def test_clients_that_wait_share_a_batch(volume: InProcessVolume) -> None:
-    clients, rounds = 8, 20
+    clients = 8
+    rounds = 20
 
     async def client(number: int) -> None:
         for _ in range(rounds):

@@ -39,7 +39,10 @@ class Scenario:
     """Runs one program, and compares its results."""
 
     def __init__(self, seed: int, program: Program, bus: Bus, data_dir: Path) -> None:
-        self._seed, self._program, self._bus, self._data_dir = seed, program, bus, data_dir
+        self._seed = seed
+        self._program = program
+        self._bus = bus
+        self._data_dir = data_dir
         self._is_embedded = bus.url == EMBEDDED
         self._application = Application("model" if self._is_embedded else f"model-{uuid.uuid4().hex[:12]}", program)
         self._host = host.Host(program, self._application, bus, data_dir)
@@ -48,7 +51,8 @@ class Scenario:
         """The versions that were accepted, by the number of their run."""
 
     async def run(self) -> Outcome:
-        program, application = self._program, self._application
+        program = self._program
+        application = self._application
         await self._bus.create_topics(
             [TopicSpec(name=cls.__event__.topic, partitions=program.partitions) for cls in application.classes]
         )
@@ -103,7 +107,8 @@ class Scenario:
         return sorted((output["number"], output["run"]) for output in outputs)
 
     async def _read_rows(self, table: str, start: bytes) -> list[tuple[str, bytes]]:
-        name, stored = self._application.name, []
+        name = self._application.name
+        stored = []
         for number in range(self._program.partitions):
             stored += await self._bus.read_rows(name, table, number, start=start, end=start + rows.INDEX_START)
         return [(key.decode(), value) for key, value in stored]

@@ -98,7 +98,8 @@ class Application:
 
         async def handle(event: Any, ctx: Context) -> None:
             on_call()
-            step, key = self._steps[event.number], getattr(event, version.key_by or "shop")
+            step = self._steps[event.number]
+            key = getattr(event, version.key_by or "shop")
             await ctx.clock.sleep(step.call_s)
             if step.fails_once and ctx.attempt == 1:
                 raise TemporaryError("not yet")

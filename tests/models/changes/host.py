@@ -115,7 +115,8 @@ class Host:
 
     @contextlib.asynccontextmanager
     async def _start(self, version: Version, run: int, bus: Bus) -> AsyncIterator[None]:
-        writers, declared = self._application.writers, self._application.declare(version, run, self._on_call)
+        writers = self._application.writers
+        declared = self._application.declare(version, run, self._on_call)
         await runner.create_topics(self._bus, [*writers, declared])
         apps = [[*writers, declared]] if version.knows_writer else [writers, [declared]]
         processes = [self._create_process(functions, bus) for functions in apps]
@@ -152,7 +153,8 @@ class Host:
         self._calls += 1
 
     async def _wait(self, condition: Callable[[], Awaitable[bool]], description: str) -> None:
-        deadline_s, interval_s = self.clock.monotonic() + TIMEOUT_S, 0.002
+        deadline_s = self.clock.monotonic() + TIMEOUT_S
+        interval_s = 0.002
         while not await condition():
             if bug := next((function_runner.bug for function_runner in self._runners if function_runner.bug), None):
                 assert not self._calls, f"results differ: the function has stopped after {self._calls} calls: {bug}"

@@ -35,7 +35,8 @@ MUTATIONS: dict[str, Callable[[], contextlib.AbstractContextManager[object]]] = 
 async def check(seed: int, bus: str) -> list[str]:
     assert bus == EMBEDDED, "this model has a bus of its own"
     rng = random.Random(seed)
-    names, latency_s = rng.choice(("a", "ab", "ab", "ab", "abc", "abc")), rng.choice((0.002, 0.01, 0.05))
+    names = rng.choice(("a", "ab", "ab", "ab", "abc", "abc"))
+    latency_s = rng.choice((0.002, 0.01, 0.05))
     return await run(_run_random_faults, rng, names, latency_s)
 
 
@@ -79,13 +80,15 @@ async def _run_random_faults(cluster: Cluster) -> None:
         await _wait_for_opportunity(cluster)
         if log_fault and rng.random() < 0.5:
             await inject(_choose_machines(cluster)[0], log_fault, cluster.network.latency_s * rng.expovariate(0.2))
-        kind, duration_s = rng.choice(kinds), rng.choices((0.1, 1.0, 3.0, 25.0), (10, 10, 15, 1))[0]
+        kind = rng.choice(kinds)
+        duration_s = rng.choices((0.1, 1.0, 3.0, 25.0), (10, 10, 15, 1))[0]
         for machine in _choose_machines(cluster):
             injections.append(cluster.spawn(inject(machine, kind, duration_s * rng.uniform(0.7, 1.3))))
     has_log_faults = log_fault or set(kinds) & set(LOG_FAULTS)  # then only one machine may have the data
     if len(cluster.machines) > 1 and not has_log_faults and rng.random() < 0.3:
         await _wait_for_opportunity(cluster)
-        machine, kind = _choose_machines(cluster)[0], rng.choice(LASTING)
+        machine = _choose_machines(cluster)[0]
+        kind = rng.choice(LASTING)
         machine.note(f"FAULT {kind} until the database commits again")
         cluster.faults.append((cluster.now_s, math.inf))
         async with FAULTS[kind](machine):

@@ -87,7 +87,8 @@ async def unpack_newest(process: Any, database: object, keys: object, data: File
     if right:
         await asyncio.sleep(0.3)
         data.transactions = right[-1].transactions[:]
-        data.committed, data.copied = len(data.transactions), right[-1].copied
+        data.committed = len(data.transactions)
+        data.copied = right[-1].copied
     return bool(right)
 
 

@@ -185,7 +185,8 @@ class Cluster:
         self.ddl_share = 0.2
         self.is_idle = False
         """Whether the clients have stopped their regular writes."""
-        self._decoder, self._decoded = log.Decoder(KEYS, START, START, io.BytesIO()), 0
+        self._decoder = log.Decoder(KEYS, START, START, io.BytesIO())
+        self._decoded = 0
         self._durable: list[Transaction] = []
         self._numbers = itertools.count(1)
         self._loop = asyncio.get_running_loop()
@@ -254,7 +255,9 @@ class Cluster:
                 self.spawn(self._commit(machine, kind))
 
     async def _commit(self, machine: Machine, kind: str) -> None:
-        mariadb, earlier, started_s = machine.mariadb, len(self.commits), self.now_s
+        mariadb = machine.mariadb
+        earlier = len(self.commits)
+        started_s = self.now_s
         assert mariadb is not None
         with contextlib.suppress(DatabaseError):
             transaction = await mariadb.commit(kind, f"value {next(self._numbers)}")

@@ -28,7 +28,8 @@ from sixfold_functions.mysql.replication.protocol import build_packet
 if TYPE_CHECKING:
     from tests.models.failover.cluster import Machine
 
-ER_KEY_NOT_FOUND, ER_MASTER_FATAL_ERROR = 1032, 1236
+ER_KEY_NOT_FOUND = 1032
+ER_MASTER_FATAL_ERROR = 1236
 
 
 class BinlogServer:
@@ -222,13 +223,15 @@ class FakeEngine:
         draft = Files(boot=self._machine.boot)
         yield draft
         self._machine.note("replaces its files")
-        self._machine.former_primary, self._machine.files = self.primary_files, draft
+        self._machine.former_primary = self.primary_files
+        self._machine.files = draft
 
     async def install(self, data: Files) -> None:
         await self._machine.work(0.3)
 
     async def start(self, **_: object) -> None:
-        machine, files = self._machine, self._machine.files
+        machine = self._machine
+        files = self._machine.files
         assert files is not None
         assert machine.mariadb is None or not machine.mariadb.is_running, "two servers use the same files"
         assert self.is_usable, "MariaDB starts with files that a crash of the machine has damaged"
@@ -253,13 +256,15 @@ class FakeEngine:
             self._machine.mariadb.kill()
 
     async def stop(self) -> None:
-        mariadb, files = self._mariadb, self._mariadb.files
+        mariadb = self._mariadb
+        files = self._mariadb.files
         await mariadb.frozen.wait_until_off()
         if mariadb.is_running:
             assert files.committed == len(files.transactions), "a clean shutdown keeps a commit that is not durable"
             mariadb.kill()
             await self._machine.work(0.1)
-            files.synced, files.boot = files.committed, None
+            files.synced = files.committed
+            files.boot = None
 
     async def read_gtid(self) -> Gtid:
         await self._mariadb.respond()

@@ -12,9 +12,12 @@ from sixfold_functions.mysql.election import DIFFERENT, PENDING, VERIFIED
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.binlog import START, Gtid
 
-ROWS, DDL = "rows", "ddl"
+ROWS = "rows"
+DDL = "ddl"
 """Kinds of transactions. DDL is visible before it is durable, and crash recovery does not remove it."""
-REJECTED, FATAL, DIFFERING = "rejected ddl", "fatal ddl", "differing ddl"
+REJECTED = "rejected ddl"
+FATAL = "fatal ddl"
+DIFFERING = "differing ddl"
 """DDL that a replica rejects, that crashes it, and that has another result there."""
 DEPENDENT = "dependent rows"
 """A replica rejects them if its data differs from the primary's. The content is the primary's checksum."""
@@ -26,7 +29,8 @@ PROMOTION = "promotion"
 """The content is the server's name."""
 DDL_KINDS = (DDL, REJECTED, FATAL, DIFFERING)
 SYSTEM_SCHEMA = "system schema"
-_STANDALONE, _IS_DDL = 1, 32
+_STANDALONE = 1
+_IS_DDL = 32
 
 
 class Transaction(NamedTuple):

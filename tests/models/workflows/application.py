@@ -112,7 +112,8 @@ class Application:
         """Changes the annotations of the steps. No worker may run."""
         self._order = order = values.ORDERS[version]
         terms = values.TERMS["EUR"]
-        argument_type, result_type = tuple[Call, order | None, terms], tuple[int, order]  # type: ignore[valid-type]
+        argument_type = tuple[Call, order | None, terms]  # type: ignore[valid-type]
+        result_type = tuple[int, order]  # type: ignore[valid-type]
         for declared in self.steps.values():
             object.__setattr__(declared, "argument_codec", stored_values.get_codec(argument_type))
             object.__setattr__(declared, "result_codec", stored_values.get_codec(result_type))

@@ -178,7 +178,8 @@ def check_identifiers(system: System) -> None:
         "ids of events": {(report.path, report.event_id) for report in system.reports},
     }
     for name, pairs in pairs_by_name.items():
-        paths, identifiers = {path for path, _ in pairs}, {identifier for _, identifier in pairs}
+        paths = {path for path, _ in pairs}
+        identifiers = {identifier for _, identifier in pairs}
         assert len(pairs) == len(paths) == len(identifiers), f"{name} differ from one for each path: {sorted(pairs)}"
     repeated = {report.path for report in system.reports if system.reports.count(report) > 1}
     assert len(system.reports) == len(pairs_by_name["ids of events"]), f"events differ: some are repeated: {repeated}"

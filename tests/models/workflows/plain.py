@@ -175,7 +175,8 @@ class PlainRun:
         return matches[0].value
 
     async def compensate(self, undo: Callable[[], Awaitable[None]]) -> None:
-        ended, is_cancelled = asyncio.Event(), False
+        ended = asyncio.Event()
+        is_cancelled = False
 
         async def undo_and_notify() -> None:
             try:
@@ -315,7 +316,8 @@ class PlainRun:
         return self._main is None and self.outcome is None
 
     def close(self) -> None:
-        self._results, self._is_closed = Results(), True
+        self._results = Results()
+        self._is_closed = True
         while tasks := [task for task in self.loop.tasks if not task.done()]:
             for operation in self.operations.values():
                 operation.ended.set()

@@ -76,7 +76,8 @@ def _draw_statement(rng: random.Random, place: Place) -> Node:
     def draw_blocks(count: int) -> tuple[Node, ...]:
         return tuple(draw_block(rng, place.descend()) for _ in range(count))
 
-    ticks, width = rng.randint(1, TICKS_MAX), rng.randint(2, 3)
+    ticks = rng.randint(1, TICKS_MAX)
+    width = rng.randint(2, 3)
     match rng.choice(["gather", "wait", "group", "timeout", "timeout", "attempt", "saga", "saga", "other"]):
         case "gather":
             return Node("gather", rng.choice(["", "return_exceptions"]), 0, draw_blocks(width))

@@ -22,7 +22,10 @@ class DrivenRun:
     def __init__(self, application: Application, workflow: AnyWorkflow, run_id: str, paths: set[str]) -> None:
         """The paths of the emitted events are added to `paths`."""
         self.execution = Execution(workflow, run_id, "seed")
-        self._application, self._workflow, self._run_id, self._paths = application, workflow, run_id, paths
+        self._application = application
+        self._workflow = workflow
+        self._run_id = run_id
+        self._paths = paths
         self._entries: list[Entry] = []
         self._children: dict[int, DrivenRun] = {}
 
@@ -36,7 +39,8 @@ class DrivenRun:
             return
         Execution(self._workflow, self._run_id, "seed").replay(self._entries)
         if outcome.status == "again":
-            self.execution, self._entries = Execution(self._workflow, self._run_id, "seed"), []
+            self.execution = Execution(self._workflow, self._run_id, "seed")
+            self._entries = []
             self.apply(Entry("start", 0, data=outcome.data))
 
     def _execute(self, action: Action) -> None:
@@ -87,7 +91,8 @@ def list_emitted_paths(application: Application, start: Start, seed: int) -> lis
     workflow = application.parent
     for cancel_position in itertools.count():
         results.append(set())
-        rng, run = random.Random(seed), DrivenRun(application, workflow, start.run_id, results[-1])
+        rng = random.Random(seed)
+        run = DrivenRun(application, workflow, start.run_id, results[-1])
         run.apply(Entry("start", 0, data=workflow.encode_event(to_event(workflow.on, start))))
         position = 0
         while run.execution.outcome is None:

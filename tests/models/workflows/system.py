@@ -214,7 +214,8 @@ class System:
         return info is None or self.application.signals[arrival.name].__event__.type not in info.waiting.signals
 
     async def _send(self, script: Script, arrival: Arrival, has_started: bool) -> bool:
-        workflow, client = self.application.parent, self._harness.client
+        workflow = self.application.parent
+        client = self._harness.client
         handle = client.get_run(workflow, script.start.run_id)
         if arrival.kind == "cancel":
             return has_started and await handle.cancel()

@@ -268,7 +268,8 @@ async def test_latest_is_the_end_at_the_creation_unless_the_group_has_an_offset(
 
 
 async def test_a_change_waits_for_the_batch_of_its_mapping_and_delays_no_other(served: LambdaGateway) -> None:
-    gate, calls = asyncio.Event(), list[str]()
+    gate = asyncio.Event()
+    calls = list[str]()
 
     async def call(records: Any, ctx: Any) -> None:
         calls.append(records[0].topic)
@@ -277,7 +278,8 @@ async def test_a_change_waits_for_the_batch_of_its_mapping_and_delays_no_other(s
 
     await served.bus.create_topics([TopicSpec(name=name, partitions=1) for name in ("orders", "returns")])
     await served.bus.publish([order(1), NewRecord("returns", b"{}")])
-    target, stopping = dataclasses.replace(worked, handler=call, prepare=None), asyncio.Event()
+    target = dataclasses.replace(worked, handler=call, prepare=None)
+    stopping = asyncio.Event()
     impatient = dataclasses.replace(DEFAULT, drain_s=0.001)
     mappings = EventSourceMappingRunner(served.process, {"worked": target}, settings=impatient)
     work = asyncio.create_task(mappings.run(stopping))

@@ -23,7 +23,8 @@ SUBSCRIPTIONS = st.builds(
 @given(count=st.integers(1, 6), owners=st.lists(st.integers(1, 9), min_size=1, max_size=12))
 def test_equal_members_get_even_shares_and_no_more_numbers_move_than_necessary(count: int, owners: list[int]) -> None:
     """Owners above `count` have left the group."""
-    members, before = dict.fromkeys(range(1, count + 1), Subscription(frozenset("t"))), dict(enumerate(owners))
+    members = dict.fromkeys(range(1, count + 1), Subscription(frozenset("t")))
+    before = dict(enumerate(owners))
     after = assign_numbers(members, {"t": len(owners)}, before)
     share, extra = divmod(len(owners), count)
     fair = [share + 1] * extra + [share] * (count - extra)
@@ -69,7 +70,8 @@ def test_a_number_never_has_two_owners_in_any_order_of_joins_leaves_and_releases
             del owned[member], revoked[member]
             group.leave(member)
         elif subscription is not None:
-            owned[member], revoked[member] = set(), set()
+            owned[member] = set()
+            revoked[member] = set()
             group.join(member, subscription)
         for kind, target, partitions, _ in group.rebalance(PARTITIONS):
             (revoked if kind is ActionKind.REVOKE else owned)[target].update(partitions)

@@ -79,7 +79,8 @@ class Sixfold:
     def run(self, *args: str, text: str = "") -> subprocess.CompletedProcess[str]:
         """Run a command in this process, because a new process costs a second."""
         _log_to_standard_error()
-        out, err = io.StringIO(), io.StringIO()
+        out = io.StringIO()
+        err = io.StringIO()
         standard_input = io.TextIOWrapper(io.BytesIO(text.encode()))
         with (
             mock.patch.object(sys, "stdin", standard_input),

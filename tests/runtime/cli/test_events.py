@@ -275,7 +275,8 @@ def test_old_and_new_versions_of_an_application_read_each_others_events(
     )
     order = {"order_id": "o-1", "amount_cents": 5, "note": "x"}
     [position] = sixfold.json("--app", str(apps[writer]), "publish", "order.placed", "--data", json.dumps(order))
-    app, capture = ["--app", str(apps[reader])], str(sixfold.app.with_name("capture.ndjson"))
+    app = ["--app", str(apps[reader])]
+    capture = str(sixfold.app.with_name("capture.ndjson"))
     [event] = read_events(sixfold, "order.placed", *app)
     assert event["data"] == {**order, **({"shop": None} if reader == "new" else {})}
     position_text = f"order.placed:{position['partition']}:{position['offset']}"
@@ -317,10 +318,8 @@ def test_memory_does_not_grow_with_the_number_of_events(
 
     monkeypatch.setattr(publish, "CHECKED_EVENTS_MAX", 1_000)
     measure_peak_bytes(sixfold, *prepare_args(1_000))  # what is imported and cached once
-    small_peak, large_peak = (
-        measure_peak_bytes(sixfold, *prepare_args(3_000)),
-        measure_peak_bytes(sixfold, *prepare_args(9_000)),
-    )
+    small_peak = measure_peak_bytes(sixfold, *prepare_args(3_000))
+    large_peak = measure_peak_bytes(sixfold, *prepare_args(9_000))
     assert large_peak - small_peak < 3_000_000, f"{small_peak:,} and {large_peak:,} bytes"
 
 

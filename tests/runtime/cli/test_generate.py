@@ -62,7 +62,8 @@ def get_specific_grants(*declared: Any, **options: Any) -> dict[str, set[str]]:
     }
 
 
-READ, WRITE = {"Read", "Describe", "DescribeConfigs"}, {"Write", "Describe", "DescribeConfigs"}
+READ = {"Read", "Describe", "DescribeConfigs"}
+WRITE = {"Write", "Describe", "DescribeConfigs"}
 OWN = READ | WRITE
 TIMERS = {"topic f.sixfold-timers.changelog": OWN, "transactional-id sixfold:f:…": {"Write", "Describe"}}
 NAMED_TIMERS = {"topic f.sixfold-named-timers.changelog": OWN, **TIMERS}
@@ -248,7 +249,8 @@ def test_an_asyncapi_document_with_brokers_registry_patterns_and_lambda_function
     messages = {name: len(channel["messages"]) for name, channel in document["channels"].items()}
     assert messages == {"odd": 1, "git.pushed": 1, "eu.a": 1, "plain": 0}
     assert "messages" not in document["operations"]["raw.receive.odd"], "then it is all messages of the channel"
-    server, binding = document["servers"]["broker-2"], document["channels"]["odd"]["bindings"]["kafka"]
+    server = document["servers"]["broker-2"]
+    binding = document["channels"]["odd"]["bindings"]["kafka"]
     assert (server["host"], server["bindings"]["kafka"]["schemaRegistryUrl"]) == ("b:2", "https://registry")
     assert (binding["replicas"], binding["topicConfiguration"]["retention.ms"]) == (3, -1)
     binding = document["components"]["messages"]["odd_type__1"]["bindings"]["kafka"]

@@ -58,10 +58,8 @@ SLOW = {
 )
 async def test_a_command_imports_only_what_it_uses(tmp_path: Path, command: str, used: set[str]) -> None:
     program = "import sys, sixfold.cli.main\ntry: sixfold.cli.main.main(sys.argv[1:])\nfinally: print(*sys.modules)"
-    args, catalog = (
-        [sys.executable, "-c", program, "--data-dir", str(tmp_path), *command.split()],
-        load_catalog(),
-    )
+    args = [sys.executable, "-c", program, "--data-dir", str(tmp_path), *command.split()]
+    catalog = load_catalog()
     async with bus.open_bus(data_dir=tmp_path) as event_bus:  # this process stands in for a running system
         await event_bus.create_topics(catalog.topics)
         system = system_file.System(pid=os.getpid(), bus_url="embedded:", gateway_url="", functions=catalog.declared)
@@ -392,7 +390,8 @@ def test_a_table_loses_no_text_and_is_wrapped_only_in_a_terminal(
     if columns:
         monkeypatch.setenv("COLUMNS", str(columns))
         monkeypatch.setattr(output.console, "_width", columns)
-    key, table = "arn:aws:kms:local:000000000000:key/21f4e838-86d1-4d03-a16c-df3608b63ec0", Table("key", "also")
+    key = "arn:aws:kms:local:000000000000:key/21f4e838-86d1-4d03-a16c-df3608b63ec0"
+    table = Table("key", "also")
     table.add_row(key, "x" * 60)
     output.print_view(table)
     cells = [line.split("│")[1].strip() for line in capsys.readouterr().out.splitlines() if line.startswith("│")]
@@ -454,7 +453,8 @@ def test_a_full_disk_is_one_error_line(sixfold: Sixfold, tmp_path: Path, verb: s
 @pytest.mark.slow
 @pytest.mark.parametrize(("form", "unbuffered"), [([], "1"), (["--json"], "")])
 def test_a_failed_write_to_standard_output_is_reported(sixfold: Sixfold, form: list[str], unbuffered: str) -> None:
-    command, environ = [*sixfold.command, "functions", *form], {**os.environ, "PYTHONUNBUFFERED": unbuffered}
+    command = [*sixfold.command, "functions", *form]
+    environ = {**os.environ, "PYTHONUNBUFFERED": unbuffered}
     with Path("/dev/full").open("wb") as full:
         result = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, env=environ, check=False)
     assert result.returncode == 1

@@ -25,7 +25,8 @@ def _tick(reporter: progress.ProgressReporter, clock: ManualClock, *, seconds: i
 
 
 def test_pipe_gets_current_reason_repeatedly() -> None:
-    stream, clock = io.StringIO(), ManualClock()
+    stream = io.StringIO()
+    clock = ManualClock()
     reporter = progress.ProgressReporter(stream, clock)
     with Wait("starting", "a is slow") as wait:
         _tick(reporter, clock, seconds=3)
@@ -36,7 +37,8 @@ def test_pipe_gets_current_reason_repeatedly() -> None:
 
 @pytest.mark.parametrize(("wait", "expected"), [(Wait("following", is_endless=True), "following\n"), (Wait(""), "")])
 def test_stream_is_announced_once_and_prompt_never(wait: Wait, expected: str) -> None:
-    stream, clock = Terminal(), ManualClock()
+    stream = Terminal()
+    clock = ManualClock()
     with wait:
         _tick(progress.ProgressReporter(stream, clock), clock, seconds=20)
     assert stream.getvalue() == expected
@@ -44,7 +46,8 @@ def test_stream_is_announced_once_and_prompt_never(wait: Wait, expected: str) ->
 
 def test_output_replaces_spinner(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
-    stream, clock = Terminal(), ManualClock()
+    stream = Terminal()
+    clock = ManualClock()
     reporter = progress.ProgressReporter(stream, clock)
     _tick(reporter, clock, seconds=3)
     reporter.write(stream, "result\n", is_terminal=True)

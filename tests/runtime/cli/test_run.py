@@ -227,7 +227,8 @@ def test_reload_runs_an_edited_function_and_survives_broken_edits(sixfold: Sixfo
 
 
 async def test_reload_restarts_once_for_quick_edits_of_a_source_file(tmp_path: Path) -> None:
-    source, starts = tmp_path / "orders.py", tmp_path / "starts"
+    source = tmp_path / "orders.py"
+    starts = tmp_path / "starts"
     source.write_text("number = 1")
     program = f"import time; open({str(starts)!r}, 'a').write('x'); time.sleep(60)"
     running = asyncio.create_task(run.run_reloading([sys.executable, "-c", program], [tmp_path]))

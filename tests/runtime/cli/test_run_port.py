@@ -60,7 +60,8 @@ async def accept(order: OrderPlaced, ctx: Context) -> None:
 
 async def publish_foreign_report(data_dir: Path) -> None:
     """Publishes what the process of another application on the same bus would."""
-    now_ms, functions = clocks.now_ms(waiting.CLOCK), [Counters("foreign-function").report()]
+    now_ms = clocks.now_ms(waiting.CLOCK)
+    functions = [Counters("foreign-function").report()]
     report = ProcessMetricsReported(
         process="x", pid=1, started_at_ms=now_ms, reported_at_ms=now_ms, functions=functions
     )
@@ -156,7 +157,9 @@ def test_a_bad_port_or_token_is_an_error_before_anything_starts(
 
 
 def test_a_replaced_token_file_takes_effect_and_an_empty_one_admits_no_caller(tmp_path: Path) -> None:
-    path, old, new = tmp_path / "token", secrets.token_hex(32), secrets.token_hex(32)
+    path = tmp_path / "token"
+    old = secrets.token_hex(32)
+    new = secrets.token_hex(32)
     verifier = credentials.TokenFileVerifier(path)
     for content, accepted in ((old, [old]), (new, [new]), ("", [])):
         path.write_text(content)

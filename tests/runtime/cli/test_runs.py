@@ -44,7 +44,8 @@ def list_ids(sixfold: Sixfold, *options: str) -> list[str]:
 
 def test_pages_list_each_run_once_and_show_has_its_timeline(sixfold: Sixfold, harness: SyncHarness) -> None:
     harness.stop()
-    listed, options = list[str](), list[str]()
+    listed = list[str]()
+    options = list[str]()
     for _ in range(5):
         page = sixfold.json("runs", "list", "--limit", "1", *options)
         listed += [f"{run['workflow']} {run['id']}" for run in page["runs"]]

@@ -37,7 +37,8 @@ def test_live_top_is_redrawn_until_a_key_ends_it_and_restores_the_terminal(sixfo
             master_fd, slave_fd = pty.openpty()
             with open(master_fd, "r+b", buffering=0) as screen, open(slave_fd, "r+b", buffering=0) as terminal:
                 termios.tcsetwinsize(terminal, (40, 240))
-                before, screen_bytes = termios.tcgetattr(terminal), b""
+                before = termios.tcgetattr(terminal)
+                screen_bytes = b""
                 top = subprocess.Popen(
                     [*sixfold.command, "top", "--interval", "0.2"],
                     stdin=terminal,

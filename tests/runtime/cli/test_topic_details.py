@@ -29,7 +29,9 @@ def url(request: pytest.FixtureRequest, sixfold: Sixfold, names: naming.Names) -
 
 
 def test_a_topic_is_described_and_deleted_only_on_purpose(sixfold: Sixfold, url: str, names: naming.Names) -> None:
-    topic, unused, group = names("orders"), names("unused"), names("reporting")
+    topic = names("orders")
+    unused = names("unused")
+    group = names("reporting")
     sixfold.rewrite(ORDERS.replace("OrderPlaced(Event,", f'OrderPlaced(Event, topic="{topic}",'))
     command = ["--bus", url, "--app", str(sixfold.app), "topics"]
 

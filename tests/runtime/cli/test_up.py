@@ -153,7 +153,8 @@ def test_a_prefix_stops_and_starts_several_processes(system: Sixfold) -> None:
 @pytest.mark.slow
 def test_a_killed_process_is_restarted(system: Sixfold) -> None:
     """The gateway keeps its port."""
-    before, url = get_processes(system), read_system_file(system).gateway_url
+    before = get_processes(system)
+    url = read_system_file(system).gateway_url
     killed = ("gateway", "volume.storage.b1")
     for name, signal_number in zip(
         killed, (signal.SIGKILL, signal.SIGRTMIN + 1), strict=True
@@ -194,7 +195,8 @@ def test_the_system_restarts_after_its_supervisor_was_killed_and_stops_completel
     eventually_sync(lambda: not leftovers.find_file_holders(system.data_dir), "all others end with it")
     assert "ended without a shutdown" in run_doctor(system)
     again = system.start("up", "--only", "iam", "--port", before.gateway_url.rpartition(":")[2])
-    output, running = read_until(again, "Next"), get_processes(system)
+    output = read_until(again, "Next")
+    running = get_processes(system)
     assert f"Sixfold is up: {len(running)} of {len(running)} processes ready" in output
     assert {process["state"] for process in running.values()} == {"running"}
     assert system.json("down") == {"stopped": True}
@@ -237,7 +239,8 @@ def test_up_reports_a_used_port_and_a_missing_sandbox(sixfold: Sixfold, bubblewr
 @pytest.mark.slow
 def test_a_detached_system_keeps_no_pipe_and_no_colour_of_its_caller(sixfold: Sixfold) -> None:
     """A tool such as make waits until all have closed its pipes."""
-    (reading, writing), (terminal, slave_fd) = os.pipe(), pty.openpty()
+    (reading, writing) = os.pipe()
+    (terminal, slave_fd) = pty.openpty()
     sixfold.rewrite(sixfold.app.read_text() + '\nprint("this is not the status")\n')
     command = [*sixfold.command, "up", "--detach", "--only", "iam", "--port", "0", "--app", str(sixfold.app)]
     options: dict[str, Any] = {
@@ -277,7 +280,8 @@ def test_gateways_that_share_a_port_create_a_user_once_and_replace_each_other(si
     up = sixfold.start("up", "--port", "0", "--gateways", "2", "--only", "kms,iam")
     read_until(up, "Next")
     session = boto3.Session("bootstrap", credentials.read_token(credentials.bootstrap(sixfold.data_dir)), None, "local")
-    config, url = botocore.config.Config(retries={"total_max_attempts": 1}), read_system_file(sixfold).gateway_url
+    config = botocore.config.Config(retries={"total_max_attempts": 1})
+    url = read_system_file(sixfold).gateway_url
     keys, people = (
         [session.client(service, endpoint_url=url, config=config) for _ in range(12)] for service in ("kms", "iam")
     )

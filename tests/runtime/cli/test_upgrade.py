@@ -35,7 +35,8 @@ def template_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory with every format, in which this version ran."""
     root = tmp_path_factory.mktemp("upgrade")
     cli = Sixfold(root / "data")
-    store, copy = root / "store", root / "copy"
+    store = root / "store"
+    copy = root / "copy"
     with (
         mock.patch.dict(os.environ, CREDENTIALS_DIRECTORY=str(protect_root_key(cli))),
         running(cli, "up", "--port", "0", "--only", "backup", ready="Next"),

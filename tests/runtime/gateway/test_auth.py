@@ -98,7 +98,8 @@ async def test_an_agent_may_not_do_what_an_operator_may(gateway: RunningGateway)
             response = await gateway.anonymous.request(route.methods[0], example_path(route), headers=bearer)
             assert response.status_code == 403, route
             assert "agent i-7" in response.json()["detail"]
-    form, target = {"Action": "ListUsers", "Version": "2010-05-08"}, {"X-Amz-Target": "TrentService.ListKeys"}
+    form = {"Action": "ListUsers", "Version": "2010-05-08"}
+    target = {"X-Amz-Target": "TrentService.ListKeys"}
     assert (await gateway.operator.post("/", data=form)).status_code == 200
     assert "AccessDenied" in (await gateway.anonymous.post("/", data=form, headers=bearer)).text
     assert (await gateway.operator.post("/", json={}, headers=target)).status_code == 200
@@ -210,7 +211,9 @@ async def test_another_sites_page_cannot_use_the_password_that_a_browser_remembe
 
 async def test_pages_of_the_gateway_itself_may_use_it(gateway: RunningGateway) -> None:
     """Older browsers send only the origin. Links from other sites change nothing."""
-    password, own, link = ("operator", gateway.token), {"Origin": gateway.url}, {"Sec-Fetch-Site": "cross-site"}
+    password = ("operator", gateway.token)
+    own = {"Origin": gateway.url}
+    link = {"Sec-Fetch-Site": "cross-site"}
     assert (await gateway.anonymous.post("/", data=FORM, auth=password, headers=own)).status_code == 200
     assert (await gateway.anonymous.get("/functions", auth=password, headers=link)).status_code == 200
 
@@ -312,17 +315,16 @@ async def test_x_forwarded_for_of_an_untrusted_client_is_ignored(gateway: Runnin
 async def test_responses_to_pipelined_calls_are_in_order(
     gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    release, original = asyncio.Event(), AwsEndpoint.dispatch
+    release = asyncio.Event()
+    original = AwsEndpoint.dispatch
 
     async def late(self: AwsEndpoint, request: AwsRequest, read: Callable[[], Awaitable[bytes]]) -> object:
         await release.wait()
         return await original(self, request, read)
 
     monkeypatch.setattr(AwsEndpoint, "dispatch", late)
-    random, last = (
-        sign_call(gateway, "GenerateRandom", RANDOM),
-        sign_call(gateway, "GenerateRandom", RANDOM, Connection="close"),
-    )
+    random = sign_call(gateway, "GenerateRandom", RANDOM)
+    last = sign_call(gateway, "GenerateRandom", RANDOM, Connection="close")
     async with connected(gateway) as connection:
         for sent in (random, sign_call(gateway, "ListKeys", b"{}") + last):
             connection.writer.write(sent)

@@ -204,7 +204,8 @@ def example(shape: Shape | None) -> Any:
 @pytest.mark.parametrize("model", SERVICES + CBOR_SERVICES, ids=lambda model: str(model.service_name))
 def test_each_request_of_botocore_is_parsed_and_botocore_parses_its_response(model: ServiceModel) -> None:
     for operation in map(model.operation_model, model.operation_names):
-        parameters, result = example(operation.input_shape), example(operation.output_shape)
+        parameters = example(operation.input_shape)
+        result = example(operation.output_shape)
         codec, target = select_codec(*serialize_request(operation, parameters))
         assert (target.operation, codec.parse_parameters(operation, target.content)) == (operation.name, parameters)
         response = parse_response(operation, 200, codec.serialize_response(operation, result, "an-id"))

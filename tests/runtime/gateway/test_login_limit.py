@@ -57,7 +57,8 @@ GUESSES: dict[str, Callable[[int], str]] = {
 @pytest.mark.parametrize("address", ["192.0.2.7", "2001:db8::{:x}"])
 async def test_guesses_are_limited_and_valid_callers_at_the_same_address_are_not(kind: str, address: str) -> None:
     valid = ["Bearer known", encode_signature("AKIAOTHER", 0), encode_basic("AKIANEW", f"20260101T000000Z{0:064x}")]
-    clock, checked = StoppedClock(), list[str]()
+    clock = StoppedClock()
+    checked = list[str]()
 
     async def authenticate(scope: Scope, receive: Receive, send: Send) -> None:
         header = dict(scope["headers"]).get(b"authorization", b"").decode()
@@ -98,7 +99,8 @@ async def test_each_kind_of_failed_login_counts_at_the_gateway(tmp_path: Path, m
     monkeypatch.setattr(login_limit, "FAILURE_INTERVAL_S", 3600.0)
     monkeypatch.setattr(login_limit, "DELAY_S", 0.0)
     async with running(tmp_path) as gateway:
-        http, bearer = gateway.anonymous, {"Authorization": "Bearer wrong"}
+        http = gateway.anonymous
+        bearer = {"Authorization": "Bearer wrong"}
         for expected in ([401, 401, 403, 401], [429] * 4):
             responses = [
                 await http.get("/functions", headers=bearer),

@@ -97,7 +97,8 @@ async def test_health_depends_on_the_bus(gateway: RunningGateway) -> None:
 
 async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway, clock: LateClock) -> None:
     function = next(iter(load_catalog().functions.values()))
-    topic, now_ms = function.topics[0], clocks.now_ms(clock)
+    topic = function.topics[0]
+    now_ms = clocks.now_ms(clock)
     counts: dict[str, Any] = {"records": 7, "failures": 2, "breaker": "open", "breaker_openings": 3}
     counts |= {"duration_sum_s": 1.25, "duration_counts": [3, 2, 1], "batch_records": 5, "batch_counts": [1, 1, 0]}
     await Publisher(gateway.bus, source="/tests").publish(
@@ -136,7 +137,8 @@ async def test_metrics_contain_lag_counters_and_requests(gateway: RunningGateway
 
 async def test_a_halted_function_degrades_the_health(gateway: RunningGateway, clock: LateClock) -> None:
     """Only operators see the details."""
-    name, halted = next(iter(load_catalog().functions)), "emitted what it does not declare"
+    name = next(iter(load_catalog().functions))
+    halted = "emitted what it does not declare"
     publisher = Publisher(gateway.bus, source="/tests")
     await publisher.publish(report(at_ms=clocks.now_ms(clock), function=name, halted=halted))
 
@@ -270,7 +272,8 @@ async def test_a_worker_that_waits_as_declared_is_not_stalled(cause: str) -> Non
 
 
 def test_a_function_whose_time_stands_still_names_what_it_waits_for() -> None:
-    probe, cause = StatusProbe(), "function rekey, which has not committed sales:3 (120 records)"
+    probe = StatusProbe()
+    cause = "function rekey, which has not committed sales:3 (120 records)"
     probe.status_at(0, WORK, report(waiting_for=cause))
     status = probe.status_at(1000, WORK, report("a", stragglers=1), report("b", waiting_for=cause, stragglers=2))
     assert (status.status, status.reason, status.stragglers) == ("waiting", f"for {cause}", 3)

@@ -16,7 +16,8 @@ from sixfold.gateway.app import mount
 from sixfold.gateway.aws.endpoint import AwsEndpoint, AwsRequest
 from sixfold.gateway.aws.service import Call, Service
 
-ACTION, SECRET = "sts:GetCallerIdentity", "the result"
+ACTION = "sts:GetCallerIdentity"
+SECRET = "the result"
 PERMISSION = permissions.Permission((ACTION,), ("arn:*:web",))
 DECISIONS = pytest.mark.parametrize(
     ("allowed", "status"),

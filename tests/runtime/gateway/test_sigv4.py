@@ -216,7 +216,8 @@ def test_the_verifier_finds_a_principal_by_its_token(tmp_path: Path) -> None:
 
 def test_attributes_of_a_credential_stay_until_they_are_replaced(tmp_path: Path) -> None:
     path = credentials.create(tmp_path, kind="agent", name="i-1", attributes={"group": "a"})
-    verifier, token = credentials.Verifier(tmp_path), credentials.read_token(path)
+    verifier = credentials.Verifier(tmp_path)
+    token = credentials.read_token(path)
     for attributes, expected in ((None, {"group": "a"}), ({"group": "b"}, {"group": "b"}), ({}, {})):
         credentials.create(tmp_path, kind="agent", name="i-1", attributes=attributes)
         assert verifier.find_principal(token) == Principal("agent", "i-1", attributes=expected)

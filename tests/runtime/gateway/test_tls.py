@@ -60,7 +60,8 @@ class OperatorFiles:
 
     def __init__(self, directory: Path) -> None:
         self.authority = authority.Authority(b"of the operator")
-        self.certificate, self.key = directory / "cert.pem", directory / "key.pem"
+        self.certificate = directory / "cert.pem"
+        self.key = directory / "key.pem"
         self.options = {"tls-cert": str(self.certificate), "tls-key": str(self.key)}
 
     def write(self, *hosts: str, age_days: int = 0, with_ca: bool = False) -> x509.Certificate:
@@ -83,8 +84,10 @@ def shake_hands(server: ssl.SSLContext, name: str, client: ssl.SSLContext | None
     """Returns the certificate that `server` presents for `name`. Without `client`, it is not verified."""
     if client is None:
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client.check_hostname = False
+        client.verify_mode = ssl.CERT_NONE
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     ends = client.wrap_bio(down, up, server_hostname=name), server.wrap_bio(up, down, server_side=True)
     for end in ends * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
@@ -138,7 +141,8 @@ def test_a_generated_certificate_covers_the_gateways_names_and_is_renewed(
     clock = SetClock()
     server = open_certificates(tmp_path, {}, clock)
     ca_pem = trust.get_ca_path(tmp_path).read_bytes()
-    client, context = create_strict_context(ca_pem), server.get_context("::ffff:192.0.2.7")
+    client = create_strict_context(ca_pem)
+    context = server.get_context("::ffff:192.0.2.7")
     for name in ("localhost", "127.0.0.1", "::1", "build.example", "git.example", "203.0.113.9", "192.0.2.7"):
         shake_hands(context, name, client)
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -224,7 +228,8 @@ def test_a_damaged_or_half_written_pair_never_replaces_a_working_one(tmp_path: P
 @pytest.mark.slow
 async def test_a_running_gateway_loads_a_new_certificate_and_its_clients_follow(tmp_path: Path) -> None:
     """The certificate covers 127.0.0.1, and nothing on this machine knows its CA."""
-    files, data_dir = OperatorFiles(tmp_path), tmp_path / "data"
+    files = OperatorFiles(tmp_path)
+    data_dir = tmp_path / "data"
     files.write("127.0.0.1")
     async with running(data_dir, options=files.options) as gateway:
         system_file.write(data_dir, system_file.System(pid=1, bus_url="embedded:", gateway_url=gateway.url))
@@ -274,7 +279,8 @@ async def test_no_route_but_the_health_check_accepts_plain_http(tmp_path: Path) 
 
 async def test_boto3_uploads_over_tls_as_it_does_to_s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Over TLS it signs no body, and sends it in chunks. The largest part of an upload must fit."""
-    content, bodies = random.Random(1).randbytes(8 << 20), list[bytes]()
+    content = random.Random(1).randbytes(8 << 20)
+    bodies = list[bytes]()
 
     async def store(_guard: object, scope: Scope, receive: Receive, send: Send) -> None:
         bodies.append(await Request(scope, receive).body())

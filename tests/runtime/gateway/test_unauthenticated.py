@@ -266,7 +266,9 @@ def test_a_connections_own_address_is_a_name_of_the_gateway() -> None:
 
 async def test_another_server_on_the_gateways_port_gets_no_secret(tmp_path: Path) -> None:
     """Neither from commands nor from git, which sign what they send."""
-    sixfold, directory, heads = Sixfold(tmp_path / "data"), tmp_path / "work", list[str]()
+    sixfold = Sixfold(tmp_path / "data")
+    directory = tmp_path / "work"
+    heads = list[str]()
     secret = credentials.read_token(credentials.bootstrap(sixfold.data_dir))
 
     async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -22,7 +22,8 @@ def publish(number: int) -> None:
 
 def main() -> None:
     warnings.filterwarnings("ignore", ".*multi-threaded")  # Python 3.12 warns about the script's own threads
-    numbers, stopping = itertools.count(), threading.Event()
+    numbers = itertools.count()
+    stopping = threading.Event()
 
     def publish_until_stopped() -> None:
         while not stopping.is_set():

@@ -86,7 +86,8 @@ async def test_the_host_keeps_its_signals_logging_and_garbage_collector(
 
 
 async def test_the_end_waits_for_a_running_handler_and_commits_its_result() -> None:
-    started, released = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    released = asyncio.Event()
 
     @function(on=Ping, tables="seen")
     async def wait(ping: Ping, ctx: Context) -> None:
@@ -110,7 +111,8 @@ async def test_a_function_that_starts_at_the_end_gets_the_first_event(
     bus: Bus, bus_location: buses.BusLocation, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosting, "_START_POLL_INTERVAL_S", 0.0)  # a delay would hide a start that returns too early
-    shop, customers = create_shop(names("")), []
+    shop = create_shop(names(""))
+    customers = []
 
     @function(name=names("note"), on=shop.order, start="latest")
     async def note(order: Any, ctx: Context) -> None:
@@ -176,7 +178,8 @@ async def test_a_function_without_a_matching_topic_does_not_delay_the_start() ->
 
 
 async def test_two_apps_cannot_run_functions_of_one_name_on_one_bus(tmp_path: Path) -> None:
-    app, other = create_shop().app, App("other", (create_shop().count,))
+    app = create_shop().app
+    other = App("other", (create_shop().count,))
     async with app.running(), app.running(), other.running(data_dir=tmp_path / "other"):
         with pytest.raises(DuplicateFunctionError, match=r"app other.*'count'.*app shop"):
             async with other.running():

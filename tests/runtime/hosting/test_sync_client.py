@@ -53,7 +53,8 @@ async def create_topics(shop: Shop, bus_location: buses.BusLocation) -> None:
 
 async def read_numbers(shop: Shop, bus: Bus) -> list[int]:
     """Returns the numbers of all stored orders, sorted."""
-    registry, numbers = TypeRegistry([shop.order]), []
+    registry = TypeRegistry([shop.order])
+    numbers = []
     partitions = [TopicPartition(shop.order.__event__.topic, number) for number in range(2)]
     async with bus.assign(partitions) as consumer:
         async for records in reader.read_to_end(consumer, await reader.end_offsets(bus, partitions)):
@@ -142,7 +143,9 @@ async def serve(*arguments: str) -> AsyncIterator[httpx.AsyncClient]:
 async def test_django_under_gunicorn_loses_no_acknowledged_event(shop: Shop, bus_location: buses.BusLocation) -> None:
     """The master has used the client before it forks. Workers are killed, also the owner of the embedded log."""
     await create_topics(shop, bus_location)
-    numbers, acknowledged, pids = itertools.count(), set[int](), set[int]()
+    numbers = itertools.count()
+    acknowledged = set[int]()
+    pids = set[int]()
     options = ["--preload", "--workers=2", "--threads=4", "--timeout=100", "--bind=fd://{fd}"]
     async with serve("gunicorn", *options, "tests.runtime.hosting.django_front") as http:
 
@@ -157,7 +160,8 @@ async def test_django_under_gunicorn_loses_no_acknowledged_event(shop: Shop, bus
             return len(pids) >= count
 
         await eventually(lambda: have_workers_responded(2), "both workers respond")
-        first_pids, ongoing = [*pids], asyncio.gather(*(place_order() for _ in range(20)))
+        first_pids = [*pids]
+        ongoing = asyncio.gather(*(place_order() for _ in range(20)))
         for pid in first_pids:
             await place_order()
             os.kill(pid, signal.SIGKILL)

@@ -220,7 +220,8 @@ print(TypeRegistry([Car]).decode_as(Car, written))
     [("cars", "schemas"), ("shop/cars", "shop/schemas"), ("shop/cars", "schemas"), ("shop/__init__", "shop/schemas")],
 )
 def test_frozen_schemas_next_to_the_code_are_found(file: str, directory: str, tmp_path: Path) -> None:
-    path, module = tmp_path / f"{file}.py", file.removesuffix("/__init__").replace("/", ".")
+    path = tmp_path / f"{file}.py"
+    module = file.removesuffix("/__init__").replace("/", ".")
     path.parent.mkdir(exist_ok=True)
     path.write_text(
         "from sixfold_events import Event\n\n"

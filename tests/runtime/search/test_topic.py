@@ -37,7 +37,9 @@ async def open_search(bus: Bus, spec: TopicSpec, query: Query, checks: int = 10*
 
 async def test_continued_searches_find_each_match_once(bus: Bus, names: naming.Names) -> None:
     """The producer ignores keys when it selects partitions, and its timestamps do not ascend."""
-    rng, spec, now_ms = random.Random(44), TopicSpec(name=names("t"), partitions=3), clocks.now_ms(clocks.SystemClock())
+    rng = random.Random(44)
+    spec = TopicSpec(name=names("t"), partitions=3)
+    now_ms = clocks.now_ms(clocks.SystemClock())
     await bus.create_topics([spec])
     records = [
         NewRecord(
@@ -51,7 +53,8 @@ async def test_continued_searches_find_each_match_once(bus: Bus, names: naming.N
     ]
     positions = await bus.publish(records)
     for case in range(16):
-        key, text = b"k1" if case & 1 else None, "rED" if case & 2 else ""
+        key = b"k1" if case & 1 else None
+        text = "rED" if case & 2 else ""
         start_ms, end_ms = (now_ms - 985, now_ms - 950) if case & 4 else (None, None)
         pattern = parse_filter('{"value": {"number": [{"numeric": [">=", 20]}]}}') if case & 8 else None
         expected = [
@@ -63,7 +66,8 @@ async def test_continued_searches_find_each_match_once(bus: Bus, names: naming.N
             and (not pattern or number >= 20)
         ]
         matches: list[Record] = []
-        offsets, count = None, len(expected) // 2 + 1
+        offsets = None
+        count = len(expected) // 2 + 1
         while offsets != {}:
             query = Query(key=key, text=text, start_ms=start_ms, end_ms=end_ms, filter=pattern, offsets=offsets)
             search = await open_search(bus, spec, query, rng.choice([1, 2, 100]))
@@ -77,7 +81,8 @@ async def test_continued_searches_find_each_match_once(bus: Bus, names: naming.N
 
 
 async def test_deleted_undecodable_and_skipped_records_are_reported(bus: Bus, names: naming.Names) -> None:
-    spec, home = TopicSpec(name=names("t"), partitions=2), select_partition(b"k", 2)
+    spec = TopicSpec(name=names("t"), partitions=2)
+    home = select_partition(b"k", 2)
     await bus.create_topics([spec])
     for value, partition in ((b"old", home), (b"\xff\xfe", home), (b"new", home), (b"new", 1 - home)):
         await bus.publish([NewRecord(spec.name, value, b"k", partition=partition)])

@@ -190,7 +190,8 @@ async def test_a_process_ends_after_its_supervisor(program: str) -> None:
 
 
 def test_the_restart_delay_grows_up_to_a_limit() -> None:
-    policy, rng = RestartPolicy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2), random.Random(6)
+    policy = RestartPolicy(backoff_s=0.2, backoff_max_s=30.0, jitter=0.2)
+    rng = random.Random(6)
     waits = [child.compute_delay_s(policy, failures, rng) for failures in range(1, 2000)]
     for failures, wait in enumerate(waits, start=1):
         expected = min(30.0, 0.2 * 2 ** min(failures - 1, 30))

@@ -176,7 +176,8 @@ async def test_without_a_fork_server_processes_are_executed(sandbox: Sandbox) ->
 async def test_the_fork_server_has_one_thread_and_no_open_files(sandbox: Sandbox) -> None:
     await (await sandbox.spawn()).wait()
     assert sandbox.forking._server is not None
-    server, log = Path(f"/proc/{sandbox.forking._server.pid}"), str(sandbox.directory / "logs" / "forkserver.log")
+    server = Path(f"/proc/{sandbox.forking._server.pid}")
+    log = str(sandbox.directory / "logs" / "forkserver.log")
     assert len(list((server / "task").iterdir())) == 1
     targets = [str(link.readlink()).partition(":[")[0] for link in (server / "fd").iterdir()]
     assert sorted(targets) == sorted(["/dev/null", log, log, "socket"])
@@ -193,7 +194,8 @@ async def test_orphans_of_a_process_are_not_adopted_by_the_supervisor(sandbox: S
 
 async def test_a_fork_that_fails_leaves_no_pipe_open() -> None:
     with mock.patch.object(forkserver, "os") as system:
-        system.pipe.side_effect, system.fork.side_effect = [(3, 4), (5, 6)], BlockingIOError
+        system.pipe.side_effect = [(3, 4), (5, 6)]
+        system.fork.side_effect = BlockingIOError
         with pytest.raises(BlockingIOError):
             forkserver.fork_orphan()
     assert sorted(call.args[0] for call in system.close.call_args_list) == [3, 4, 5, 6]

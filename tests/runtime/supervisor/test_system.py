@@ -198,7 +198,8 @@ async def test_a_process_that_is_stopped_during_the_start_stays_stopped(tmp_path
         def on_started(self, status: control.SystemStatus) -> None:
             started.set_result(status)
 
-    settings, catalog = plan.Settings(data_dir=tmp_path, port=0), Catalog((SYSTEM, AGENTS))
+    settings = plan.Settings(data_dir=tmp_path, port=0)
+    catalog = Catalog((SYSTEM, AGENTS))
     system = supervisor.Supervisor(settings, catalog, status_listener=Listener(tmp_path / "said"), policy=QUICK)
     work = asyncio.create_task(system.run())
     try:

@@ -183,7 +183,8 @@ async def test_records_that_all_fail_after_writing_rows_cost_one_call() -> None:
 
 async def test_an_unexpected_decoding_error_dead_letters_only_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
-    take, failures = batched(recording_function(handled)), [KeyError("odd"), BusUnavailableError("away")]
+    take = batched(recording_function(handled))
+    failures = [KeyError("odd"), BusUnavailableError("away")]
 
     def get_event_type(record: Record) -> bytes:
         if record.offset == 0:

@@ -22,7 +22,8 @@ SETTINGS = WorkerSettings()
 @pytest.mark.parametrize("is_quota", [False, True], ids=["slow connection", "quota"])
 async def test_commits_grow_on_a_fast_bus_and_shrink_on_a_slow_one(is_quota: bool) -> None:
     """Under a quota, a commit returns at once, and the broker delays the next one."""
-    clock, consumer = mock.Mock(**{"monotonic.return_value": 0.0}), mock.Mock(throttled_s=0.0)
+    clock = mock.Mock(**{"monotonic.return_value": 0.0})
+    consumer = mock.Mock(throttled_s=0.0)
     sizes: list[int] = []
     bytes_per_s = 10**9
 

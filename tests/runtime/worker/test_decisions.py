@@ -66,7 +66,8 @@ def test_delay_s_applies_to_the_halves_of_a_batch_and_has_a_limit() -> None:
 
 @pytest.mark.parametrize(("attempt", "even_s"), [(1, 1), (4, 8), (8, 100), (100_000, 100)])
 def test_backoff_doubles_up_to_its_limit_and_varies_by_its_jitter(attempt: int, even_s: float) -> None:
-    policy, rng = Retry(backoff_s=1, backoff_max_s=100, jitter=0.5), random.Random(0)
+    policy = Retry(backoff_s=1, backoff_max_s=100, jitter=0.5)
+    rng = random.Random(0)
     shares = [retry.compute_backoff_s(policy, attempt, rng) / even_s for _ in range(100)]
     assert 0.5 <= min(shares) < 0.6 < 1.4 < max(shares) <= 1.5
 
@@ -75,7 +76,8 @@ DOWN = TemporaryError("the bank does not answer")
 BREAKER = Breaker(failure_threshold=3, reset_timeout_s=10, pause_max_s=35)
 
 
-CALL, BAD = "may_call", ValueError("bad record")
+CALL = "may_call"
+BAD = ValueError("bad record")
 OPENED: list[Any] = [(0, DOWN, False), (0, DOWN, False), (0, DOWN, True)]
 BREAKERS: dict[str, list[Any]] = {  # the time in seconds, CALL or how a call ended, and the result
     "opens after failures in a row": [*OPENED, (0, CALL, False), (9.9, CALL, False), (10, CALL, True)],
@@ -168,7 +170,8 @@ def test_every_record_runs_once_and_in_order(
 
 
 def test_an_isolated_key_delays_no_other() -> None:
-    queues, owner = QueueSet("key", 1), partition(0)
+    queues = QueueSet("key", 1)
+    owner = partition(0)
     queues.add(to_queued(owner, [record(0, n, b"key-%d" % (n % 50)) for n in range(100)]))
     queue = queues.next()
     first = queue.items.popleft()
@@ -186,7 +189,8 @@ def test_an_isolated_key_delays_no_other() -> None:
 
 @given(offsets=st.lists(st.integers(0, 10_000), min_size=1, max_size=60, unique=True).map(sorted), seed=st.integers())
 def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[int], seed: int) -> None:
-    rng, tracker = random.Random(seed), OffsetTracker()
+    rng = random.Random(seed)
+    tracker = OffsetTracker()
     started: list[int] = []
     unfinished: list[int] = []
     last = None
@@ -217,7 +221,8 @@ def test_the_committed_offset_never_passes_an_unfinished_record(offsets: list[in
 
 
 def test_each_commit_notes_the_finished_records_of_earlier_owners_too() -> None:
-    tp, state = TopicPartition("t", 0), PartitionState(0, StoredRows(), batch_bytes_max=1)
+    tp = TopicPartition("t", 0)
+    state = PartitionState(0, StoredRows(), batch_bytes_max=1)
     owner = Partition(tp, StoredRows(), state=state, metadata=offset_metadata.encode(0, [(3, 5), (7, 9)]))
     for tracked_record in owner.track([record(0, offset) for offset in range(4)])[1:]:
         owner.add_output([NewRecord("out", b"v")], {}, 1)

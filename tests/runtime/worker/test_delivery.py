@@ -156,7 +156,8 @@ async def shop_with_dead_letters(
 ) -> AsyncIterator[tuple[Shop, Harness]]:
     """A shop with `count` dead letters."""
     shop = Shop(**options)
-    topics, limits = [TopicSpec(name="shop.orders", partitions=3)], dataclasses.replace(LIMITS, topics_s=0.05)
+    topics = [TopicSpec(name="shop.orders", partitions=3)]
+    limits = dataclasses.replace(LIMITS, topics_s=0.05)
     async with Harness(
         shop.bill, *others, topics=topics, limits=limits, clock=SystemClock(), allow_dead_letters=True
     ) as harness:
@@ -210,7 +211,8 @@ async def test_dead_letters_can_be_selected_and_count_their_redrives() -> None:
 
 
 async def test_a_redrive_has_a_rate_limit() -> None:
-    clock, progress_counts = mock.Mock(wraps=SystemClock(), sleep=mock.AsyncMock()), list[int]()
+    clock = mock.Mock(wraps=SystemClock(), sleep=mock.AsyncMock())
+    progress_counts = list[int]()
     async with (
         shop_with_dead_letters(10) as (shop, harness),
         DeadLetters(harness.bus, shop.bill, clock=clock) as letters,

@@ -225,7 +225,8 @@ def test_options_that_contradict_time_order_are_rejected(options: dict[str, obje
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
-    rng, buffer = random.Random(seed), SortBuffer()
+    rng = random.Random(seed)
+    buffer = SortBuffer()
     expected: dict[bytes, Record] = {}
     for step in range(60):
         offsets = range(step * 10, step * 10 + rng.randrange(6))
@@ -237,7 +238,8 @@ def test_the_buffer_sorts_in_memory_and_in_its_file(seed: int) -> None:
         expected.update(entries)
         if rng.random() < 0.1:
             buffer.spill()
-        limit, count = b"%03d" % rng.randrange(999), rng.randint(1, 8)
+        limit = b"%03d" % rng.randrange(999)
+        count = rng.randint(1, 8)
         first_keys = sorted(key for key in expected if key < limit)[:count]
         assert buffer.pop_before(limit, count, 10**6) == [(key, expected.pop(key)) for key in first_keys]
         assert buffer.first_key == min(expected, default=None)
@@ -301,7 +303,8 @@ async def test_events_without_a_value_for_key_by_meet_in_one_partition() -> None
 
     @function(on=Visit, key_by={Visit: "user"}, tables="counts")
     async def count(visit: Visit, ctx: Context) -> None:
-        counts, user = ctx.table("counts", int), visit.user or "guest"
+        counts = ctx.table("counts", int)
+        user = visit.user or "guest"
         counts.put(user, await counts.get(user, 0) + 1)
 
     async with Harness(count) as harness:

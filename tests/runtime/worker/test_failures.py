@@ -96,7 +96,8 @@ async def test_failures_are_logged_at_first_before_long_waits_and_at_the_end() -
 
 async def test_a_sync_handler_never_runs_twice_at_once() -> None:
     """A thread cannot be stopped, so the next attempt waits for it."""
-    release, steps = threading.Event(), list[tuple[str, int]]()
+    release = threading.Event()
+    steps = list[tuple[str, int]]()
 
     @function(on=Order, timeout_s=0.05, retry=Retry(backoff_s=0.001))
     def thread(order: Order, ctx: Context) -> None:
@@ -211,7 +212,8 @@ async def test_the_dead_letter_topic_accepts_records_of_the_source_size(*, delet
 
 async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
     handled: list[int] = []
-    take, topics = create_consumer(handled), [LARGE, TopicSpec(name=FAILURES)]
+    take = create_consumer(handled)
+    topics = [LARGE, TopicSpec(name=FAILURES)]
     async with Harness(
         take, topics=topics, limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True
     ) as harness:
@@ -230,7 +232,8 @@ async def test_a_dead_letter_that_is_too_large_refers_to_its_record(monkeypatch:
 
 async def test_a_redrive_reports_records_that_no_longer_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new topic of the same name has other records at these offsets."""
-    take, clock = create_consumer([]), ManualClock()
+    take = create_consumer([])
+    clock = ManualClock()
     async with Harness(take, topics=[LARGE, TopicSpec(name=FAILURES)], clock=clock, allow_dead_letters=True) as harness:
         reject_changes(harness, monkeypatch)
         await deliver(harness, broken_record())
@@ -282,7 +285,8 @@ async def test_a_delayed_commit_does_not_store_its_note_with_a_later_offset() ->
             lambda: filter_logs(logs, "dead_letter.waiting"), "the dead letter of the next record is rejected"
         )
 
-    compacted, first = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT), TopicPartition("shop.orders", 0)
+    compacted = TopicSpec(name=FAILURES, partitions=1, cleanup=Cleanup.COMPACT)
+    first = TopicPartition("shop.orders", 0)
     with capture_logs() as logs:
         async with Harness(
             take, topics=[*ONE, compacted], limits=LIMITS_QUICK, clock=SystemClock(), allow_dead_letters=True

@@ -19,7 +19,8 @@ class Queue:
     """The dead letters of one function. Each has a number as its value, and always the same timestamp."""
 
     def __init__(self, bus: Bus, names: naming.Names) -> None:
-        self.bus, self.names = bus, names
+        self.bus = bus
+        self.names = names
         self.function = dead_letters.create_placeholder(names("f"), (names("in"),), None)
         self.topic = self.function.dead_letter_topic
         self._start_ms = clocks.now_ms(CLOCK)

@@ -19,13 +19,15 @@ from sixfold.worker.settings import DEFAULT
 @pytest.mark.parametrize("kind", ["output without an offset", "rejected dead letter"])
 async def test_records_that_are_stored_without_an_offset_are_fenced(bus: Bus, names: naming.Names, kind: str) -> None:
     """Steps of workflows report without an offset, and a rejected dead letter is stored alone."""
-    topic, group = await create_topic(bus, names("t"), 2), names("g")
+    topic = await create_topic(bus, names("t"), 2)
+    group = names("g")
     output = await create_topic(bus, names("out"))
     function = dead_letters.create_placeholder(group, (topic,), output)
     async with waiting.member(bus, group, [topic], 2) as former, waiting.member(bus, group, [topic], 1) as successor:
         await waiting.wait_for_assignment(former, 1)
         (moved,) = successor.assignment()
-        partition, counters = Partition(moved, former), Counters(group)
+        partition = Partition(moved, former)
+        counters = Counters(group)
         failures = dead_letters.FailureTopics(bus, function, waiting.CLOCK, counters, DEFAULT)
         committer = Committer(group, former, failures, waiting.CLOCK, DEFAULT, counters, lambda: None)
         partition.add_output([NewRecord(output, b"late")], {}, 4)

@@ -45,7 +45,8 @@ async def test_a_retry_delays_no_other_partition_and_the_records_behind_it_have_
     limit: dict[str, Any], size: int, waiting_max: int
 ) -> None:
     """The limit is 40 records. One fetch may add to them."""
-    handled, clock = Counter[int](), ManualClock()
+    handled = Counter[int]()
+    clock = ManualClock()
 
     @function(on=Order, retry=Retry(backoff_s=10))
     async def blocked(order: Order, ctx: Context) -> None:

@@ -157,7 +157,8 @@ def test_a_wait_is_visible_and_delays_no_commit_rebalance_or_stop(batch: Batch |
             values = {sample.name: sample.value for sample in metrics.to_samples([reporter.last])}
             assert (values["sixfold_function_rate_limited"], values["sixfold_function_running"]) == (3, 0)
             backlogs = {"limited": function_status.Backlog(lag=29, age_s=5, waiting=True, committed=1)}
-            reports, detector = function_status.ProcessReports(), function_status.StallDetector()
+            reports = function_status.ProcessReports()
+            detector = function_status.StallDetector()
             for now_s in (0, 600):
                 reports.add(reporter.last, now_s, reporter.last.reported_at_ms)
                 (status,) = function_status.compute_statuses([], reports, backlogs, detector, now_s)

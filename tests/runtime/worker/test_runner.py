@@ -115,7 +115,9 @@ async def test_a_process_reports_its_counters_and_its_end() -> None:
             by_function = await eventually(read_complete_reports, "the report has it all")
         assert task.exception() is None
         assert by_function is not None
-        first, second, counts = by_function["failing"], by_function["batched"], by_function["billing"]
+        first = by_function["failing"]
+        second = by_function["batched"]
+        counts = by_function["billing"]
         assert first.breaker_openings >= 1
         assert (first.topics, first.start, first.timeout_s) == (["shop.orders"], "earliest", 12.0)
         assert (second.breaker, second.batch_records) == ("", 100)
@@ -146,7 +148,8 @@ async def test_a_function_counts_as_halted_while_the_bus_rejects_it() -> None:
         process = dataclasses.replace(
             harness.process, clock=clocks.SystemClock(), bus=cast("Bus", WrappedBus(harness.bus, fetch=fetch))
         )
-        function_runner, stopping = FunctionRunner(billing, process, restart_s=0.01), asyncio.Event()
+        function_runner = FunctionRunner(billing, process, restart_s=0.01)
+        stopping = asyncio.Event()
         task = asyncio.create_task(function_runner.run(stopping))
         await eventually(lambda: "an ACL is missing" in read_halted(), "its report has the reason")
         is_allowed = True
@@ -224,7 +227,8 @@ class Hit(Event, topic=f"skipped-{uuid.uuid4().hex[:8]}.hits", key="number"):
 
 @pytest.mark.timeout(180)
 async def test_records_deleted_before_they_were_read_are_counted_and_logged(bus: Bus, tmp_path: Path) -> None:
-    topic, handled = Hit.__event__.topic, list[int]()
+    topic = Hit.__event__.topic
+    handled = list[int]()
     summer = recording_function(handled, on=Hit, name=f"{topic}.summer")
 
     async def publish(*numbers: int, age_ms: int = 0) -> None:

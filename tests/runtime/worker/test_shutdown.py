@@ -49,7 +49,9 @@ def count_partitions(*workers: Worker | None) -> list[int]:
 @pytest.mark.parametrize(("ends", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
 async def test_a_stop_commits_a_handler_that_ends_and_cancels_one_that_does_not(ends: bool, calls: list[int]) -> None:
     """The cancelled call does not count as an attempt."""
-    started, gate, attempts = asyncio.Event(), asyncio.Event(), list[tuple[int, int]]()
+    started = asyncio.Event()
+    gate = asyncio.Event()
+    attempts = list[tuple[int, int]]()
 
     @function(on=Order, emits=[Bill], name="stopped")
     async def stopped(order: Order, ctx: Context) -> None:
@@ -112,7 +114,8 @@ def test_a_stop_has_a_deadline() -> None:
 
 async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
     handled: collections.Counter[int] = collections.Counter()
-    started, gate = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    gate = asyncio.Event()
 
     @function(on=Order, name="moving", ordering="key", concurrency=16)
     async def moving(order: Order, ctx: Context) -> None:
@@ -136,7 +139,8 @@ async def test_a_rebalance_does_not_repeat_a_running_record() -> None:
 @pytest.mark.parametrize("kind", ["function", "step"])
 @pytest.mark.parametrize(("change", "is_cancelled"), [("rebalance", False), ("retirement", False), ("shutdown", True)])
 def test_only_a_shutdown_cancels_a_call_within_its_time_limit(kind: str, change: str, is_cancelled: bool) -> None:
-    started, endings = asyncio.Event(), list[str]()
+    started = asyncio.Event()
+    endings = list[str]()
 
     async def work(order: Order) -> None:
         started.set()
@@ -184,7 +188,8 @@ def test_only_a_shutdown_cancels_a_call_within_its_time_limit(kind: str, change:
 
 
 async def test_a_sync_handler_that_outlasts_a_rebalance_blocks_no_later_call() -> None:
-    release, calls = threading.Event(), list[int]()
+    release = threading.Event()
+    calls = list[int]()
 
     @function(on=Order)
     def hung(order: Order, ctx: Context) -> None:
@@ -204,7 +209,8 @@ async def test_a_sync_handler_that_outlasts_a_rebalance_blocks_no_later_call() -
 
 
 async def test_no_record_of_a_lost_partition_is_started() -> None:
-    gate, handled = asyncio.Event(), list[str]()
+    gate = asyncio.Event()
+    handled = list[str]()
 
     @function(on=Order, ordering="key", concurrency=2)
     async def take(order: Order, ctx: Context) -> None:
@@ -237,7 +243,8 @@ async def test_a_stop_notices_a_batch_that_finishes_after_its_handler() -> None:
 
 
 async def test_a_member_that_releases_too_late_is_fenced_and_continues() -> None:
-    stuck, gate = asyncio.Event(), asyncio.Event()
+    stuck = asyncio.Event()
+    gate = asyncio.Event()
 
     @function(on=Order, emits=[Bill], name="late", ordering="key", concurrency=16)
     async def late(order: Order, ctx: Context) -> None:
@@ -350,7 +357,8 @@ def test_a_drain_does_not_wait_for_a_commit_that_has_failed(cause: str) -> None:
 
         async with Harness(events=[Order, Bill], topics=FOUR) as harness:
             await harness.publish(*orders(40))
-            bus, limits = WrappedBus(harness.bus, commit=fail_slowly), dataclasses.replace(LIMITS, drain_s=20)
+            bus = WrappedBus(harness.bus, commit=fail_slowly)
+            limits = dataclasses.replace(LIMITS, drain_s=20)
             started_s = harness.clock.monotonic()
             async with run_second_worker(harness, bill, bus, settings=limits):
                 await committing.wait()
@@ -413,7 +421,8 @@ class WatchdogScenario:
 
     async def wait_for_restart(self) -> None:
         """Let the watchdog check until the worker is replaced."""
-        checks, consumers = 0, self.bus.consumers
+        checks = 0
+        consumers = self.bus.consumers
         while not self.run.counters.restarts:
             assert checks < STUCK_CHECKS * 3, "the watchdog sees nothing wrong"
             await self.wait_for_fetch()
@@ -434,7 +443,8 @@ class WatchdogScenario:
         if self.bus.hanging:
             await self.harness.bus.topics()  # a call to the bus and back: whatever was ready before it has run
             return
-        worker, restarts = self.run.worker, self.run.counters.restarts
+        worker = self.run.worker
+        restarts = self.run.counters.restarts
         before = worker.take_snapshot().fetches
         await eventually(
             lambda: worker.take_snapshot().fetches > before or self.run.counters.restarts > restarts,
@@ -446,7 +456,8 @@ class WatchdogScenario:
 async def run_with_fault(fault: str, tested_function: AnyFunction) -> AsyncIterator[WatchdogScenario]:
     async with Harness(events=[Order]) as harness:
         await harness.publish(*orders(3))
-        clock, bus = ManualClock(), HangingBus(harness, fault)
+        clock = ManualClock()
+        bus = HangingBus(harness, fault)
         async with run_second_worker(harness, tested_function, bus, clock, settings=FAST, bus_clock=clock) as run:
             await eventually(lambda: run.worker is not None and run.worker.get_activity(), "the worker is there")
             yield WatchdogScenario(harness, bus, clock, run)

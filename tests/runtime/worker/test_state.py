@@ -23,8 +23,11 @@ TABLE_PARTITION = ("t", 0)
 @pytest.mark.parametrize("now", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 async def test_cached_rows_equal_the_last_written_ones(seed: int, *, now: bool) -> None:
-    rng, stored, model = random.Random(seed), StoredRows(now=now), dict[bytes, bytes | None]()
-    tables, pending_commits = Tables(stored, rows_max=20), list[dict[bytes, bytes | None]]()
+    rng = random.Random(seed)
+    stored = StoredRows(now=now)
+    model = dict[bytes, bytes | None]()
+    tables = Tables(stored, rows_max=20)
+    pending_commits = list[dict[bytes, bytes | None]]()
     committed_max = 0
     for step in range(2_000):
         key = b"%d" % rng.randrange(60)
@@ -124,8 +127,12 @@ async def test_a_scan_contains_rows_that_are_committed_during_it() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_handled_events_are_recognized_for_keep_s_by_every_owner(seed: int) -> None:
-    rng, rows, keep_ms = random.Random(seed), StoredRows(), 10_000
-    deduplicator, handled_ms, now_ms = Deduplicator(0, rows, keep_ms / 1000), dict[int, int](), 1_000_000
+    rng = random.Random(seed)
+    rows = StoredRows()
+    keep_ms = 10_000
+    deduplicator = Deduplicator(0, rows, keep_ms / 1000)
+    handled_ms = dict[int, int]()
+    now_ms = 1_000_000
     await deduplicator.load()
     for _ in range(400):
         step_ms = rng.choice((0, 1, 50, 400, 400, 3_000, 30_000 if rng.random() < 0.05 else 7))

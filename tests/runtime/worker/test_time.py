@@ -112,7 +112,8 @@ async def test_timers_fire_in_the_order_of_their_times() -> None:
 
 
 def test_replaced_timers_take_no_memory() -> None:
-    pending, bill = timers.Timers(), NewRecord("shop.bills", b"")
+    pending = timers.Timers()
+    bill = NewRecord("shop.bills", b"")
     for due_ms in range(3_000):
         name = "replaced" if due_ms else "first"
         pending.add(name.encode(), timers.create_timer(bill, due_ms=due_ms))
@@ -149,7 +150,8 @@ async def test_a_function_can_run_on_a_schedule(patterns: Any) -> None:
 
 async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
     """Schedules of other functions continue."""
-    tick_counts, clock = Counter[str](), ManualClock()
+    tick_counts = Counter[str]()
+    clock = ManualClock()
 
     async def count(tick: ScheduleFired, ctx: Context) -> None:
         tick_counts[tick.function] += 1
@@ -166,7 +168,8 @@ async def test_a_changed_schedule_replaces_the_old_one(tmp_path: Path) -> None:
 
 def test_cron_follows_its_time_zone() -> None:
     def times(cron: Cron, start: datetime.datetime, count: int) -> list[str]:
-        at, due_times = round(start.timestamp() * 1000), []
+        at = round(start.timestamp() * 1000)
+        due_times = []
         for _ in range(count):
             at = cron.compute_next_ms(at)
             due_times.append(datetime.datetime.fromtimestamp(at / 1000, datetime.UTC).strftime("%m-%d %H:%M"))

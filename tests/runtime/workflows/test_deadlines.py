@@ -93,7 +93,9 @@ async def test_runs_see_signals_and_timers_in_the_order_of_their_times_after_an_
 ) -> None:
     """Each run has its own timers and signals. Some are stuck in between, and some end while signals wait."""
     monkeypatch.setattr(transition, "ROWS_MAX", 3)
-    race, rng, clock = Race(names), random.Random(0), create_clock(is_kafka=bus_location.is_kafka)
+    race = Race(names)
+    rng = random.Random(0)
+    clock = create_clock(is_kafka=bus_location.is_kafka)
     sleeps_h = {str(number): rng.sample(range(1, 9), rng.randrange(4)) for number in range(18)}
     limits = {run_id: rng.choice([2, 5, 100]) for run_id in sleeps_h}
     expected: dict[str, list[str]] = {run_id: [] for run_id in sleeps_h}
@@ -148,7 +150,8 @@ async def test_a_timer_waits_for_a_stopped_router_and_says_why(
 ) -> None:
     """A signal of the client, which needs no router, waits behind that timer."""
     monkeypatch.setattr(timer_gate, "WAITING_REPORT_S", 0.0)
-    race, clock = Race(names), create_clock(is_kafka=bus_location.is_kafka)
+    race = Race(names)
+    clock = create_clock(is_kafka=bus_location.is_kafka)
     router, owner = build_functions(race.flow)
 
     async def has_seen_all() -> bool:
@@ -180,7 +183,8 @@ async def test_a_timer_waits_for_the_end_of_an_open_transaction(
     kafka_bootstrap: str, names: Names, monkeypatch: pytest.MonkeyPatch, commits: bool
 ) -> None:
     monkeypatch.setattr(timer_gate, "WAITING_REPORT_S", 0.0)
-    race, clock = Race(names), create_clock(is_kafka=True)
+    race = Race(names)
+    clock = create_clock(is_kafka=True)
     async with (
         Harness(race.flow, bus=f"kafka://{kafka_bootstrap}", clock=clock) as harness,
         AIOKafkaProducer(bootstrap_servers=kafka_bootstrap, transactional_id=names("producer")) as producer,
@@ -225,10 +229,8 @@ async def test_a_signal_follows_those_that_waited_for_a_cancelled_timer(names: N
     message_class = inbox.get_message_class(race.flow.name)
 
     async def send_copy(label: str, age_h: float) -> None:
-        data, source_ms = (
-            race.flow.encode_event(race.noted(id="1", label=label)),
-            int((harness.clock.now() - age_h * HOUR_S) * 1000),
-        )
+        data = race.flow.encode_event(race.noted(id="1", label=label))
+        source_ms = int((harness.clock.now() - age_h * HOUR_S) * 1000)
         await harness.publish(
             message_class(run_id="1", kind="signal", name=race.noted.__event__.type, data=data, source_ms=source_ms)
         )

@@ -101,7 +101,9 @@ def test_queues_locks_generators_and_context_variables_work_inside_uvloop() -> N
     @drive
     async def driver(order: Order, run: Run) -> list[str]:
         queue: asyncio.Queue[str] = asyncio.Queue()
-        semaphore, lock, opened = asyncio.Semaphore(2), asyncio.Lock(), asyncio.Event()
+        semaphore = asyncio.Semaphore(2)
+        lock = asyncio.Lock()
+        opened = asyncio.Event()
 
         async def produce(name: str) -> None:
             tenant.set(name)
@@ -396,7 +398,8 @@ def test_misuse_makes_a_run_stuck_even_if_the_body_catches_the_error(
 
 
 async def test_objects_of_other_loops_and_runs_are_rejected() -> None:
-    future, shared = asyncio.get_running_loop().create_future(), asyncio.Event()
+    future = asyncio.get_running_loop().create_future()
+    shared = asyncio.Event()
     runs = []
 
     @drive

@@ -62,7 +62,8 @@ class Booked(Event, key="id", partitions=1):
 def test_each_signal_is_received_once_and_in_order_or_is_listed(seed: int) -> None:
     """A run skips to an audit, and then receives a drawn number of signals. An entity goes on in further runs."""
     rng = random.Random(seed)
-    count, is_entity = rng.randint(1, 25), seed % 2 == 1
+    count = rng.randint(1, 25)
+    is_entity = seed % 2 == 1
     signals: list[Any] = [rng.choice([Deposit, Deposit, Audit])(cents=cents) for cents in range(1, 40)]
     first_audit = next(signal for signal in signals if isinstance(signal, Audit))
     expected = signals if is_entity else [first_audit, *(signal for signal in signals if signal is not first_audit)]

@@ -84,7 +84,8 @@ async def test_attempts_and_their_waits_survive_a_restart_and_are_in_the_history
 
 @pytest.mark.parametrize("result", ["x" * 600_000, 5], ids=["large", "wrong type"])
 async def test_a_result_that_cannot_be_stored_makes_the_run_stuck_until_a_fix(result: Any) -> None:
-    results, keys = ["fixed", result], set()
+    results = ["fixed", result]
+    keys = set()
 
     async def produce(ctx: StepContext) -> str:
         keys.add(ctx.event_id)
@@ -102,7 +103,8 @@ async def test_a_result_that_cannot_be_stored_makes_the_run_stuck_until_a_fix(re
 
 
 async def test_an_attempt_starts_only_after_the_commit_that_records_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    order, send = [], Committer._send
+    order = []
+    send = Committer._send
 
     async def send_and_note(committer: Committer, batches: Any) -> None:
         await send(committer, batches)
@@ -121,7 +123,8 @@ async def test_an_attempt_starts_only_after_the_commit_that_records_it(monkeypat
 
 
 async def test_blocked_steps_fill_their_slots_and_stop_no_commit() -> None:
-    running, gate = set(), asyncio.Event()
+    running = set()
+    gate = asyncio.Event()
 
     async def block(ctx: StepContext) -> int:
         running.add(ctx.run_id)
@@ -140,7 +143,8 @@ async def test_blocked_steps_fill_their_slots_and_stop_no_commit() -> None:
 
 
 async def test_the_next_step_waits_for_a_thread_that_has_timed_out() -> None:
-    calls, gate = [], threading.Event()
+    calls = []
+    gate = threading.Event()
 
     @step(retry=ONCE, timeout_s=5)
     def block() -> None:
@@ -151,7 +155,8 @@ async def test_the_next_step_waits_for_a_thread_that_has_timed_out() -> None:
     async def undo() -> None:
         calls.append("undone")
 
-    flow, clock = declare(block, undo), ManualClock()
+    flow = declare(block, undo)
+    clock = ManualClock()
     with capture_logs() as logs:
         async with Harness(flow, clock=clock) as harness:
             await harness.publish(Requested(id="1"))
@@ -199,7 +204,8 @@ async def crash(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_the_late_result_of_a_former_owner_does_not_end_a_running_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, gate = [], asyncio.Event()
+    calls = []
+    gate = asyncio.Event()
 
     async def work() -> str:
         calls.append("work")
@@ -223,7 +229,8 @@ async def test_the_late_result_of_a_former_owner_does_not_end_a_running_step(mon
 async def test_long_steps_resume_one_by_one_after_two_crashes_and_lose_no_attempt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    calls, gate = [], asyncio.Event()
+    calls = []
+    gate = asyncio.Event()
 
     @step(retry=ONCE, timeout_s=3600)
     async def work() -> str:
@@ -231,7 +238,8 @@ async def test_long_steps_resume_one_by_one_after_two_crashes_and_lose_no_attemp
         await gate.wait()
         return "done"
 
-    flow, clock = declare(work), ManualClock()
+    flow = declare(work)
+    clock = ManualClock()
     async with Harness(flow, clock=clock, limits=QUICK_STOP) as harness:
         await harness.publish(*(Requested(id=run_id) for run_id in "123"))
         for count in (3, 6):

@@ -17,7 +17,8 @@ from sixfold.process import Process
 async def process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Process]:
     """A process of a system on the embedded log, on a machine without a package index."""
     monkeypatch.setenv("UV_OFFLINE", "1")
-    data_dir, registry = tmp_path / "data", load_catalog(only=["serverless"]).events_only.registry
+    data_dir = tmp_path / "data"
+    registry = load_catalog(only=["serverless"]).events_only.registry
     data_dir.mkdir(mode=0o700)
     async with open_bus("embedded:", data_dir=data_dir) as bus:
         process = Process(name="test", data_dir=data_dir, registry=registry, bus=bus, clock=ShiftedClock())

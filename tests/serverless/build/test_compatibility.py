@@ -68,7 +68,9 @@ class Shop:
     """Imports variants of one application."""
 
     def __init__(self, process: Process, directory: Path, token: str) -> None:
-        self.process, self.bus, self.token = process, process.require_bus(), token
+        self.process = process
+        self.bus = process.require_bus()
+        self.token = token
         self.stack = contextlib.AsyncExitStack()
         self._directory = directory
         self._numbers = itertools.count()
@@ -106,7 +108,8 @@ class Shop:
 
     async def handle(self, name: str, order_id: str) -> None:
         """Runs a function or a workflow of the last variant on the same bus, until it has handled one order."""
-        function, clock = getattr(self.module, name), clocks.SystemClock()
+        function = getattr(self.module, name)
+        clock = clocks.SystemClock()
         harness = Harness(function, bus=self.bus.url, data_dir=self.process.data_dir, clock=clock)
         await self.stack.enter_async_context(harness)
         await harness.publish(self.module.Placed(id=order_id))
@@ -244,7 +247,8 @@ async def test_key_by_cannot_change_after_a_function_has_run(shop: Shop, before:
 
 @embedded_only
 async def test_a_rename_is_rejected_and_other_changes_are_counted(shop: Shop) -> None:
-    live, topic = shop.load_mail(), f"shop{shop.token}.placed"
+    live = shop.load_mail()
+    topic = f"shop{shop.token}.placed"
     await shop.handle("mail", "o-1")
     for order_id in ("o-2", "o-3"):
         await Publisher(shop.bus, source="/test", clock=shop.process.clock).publish(shop.module.Placed(id=order_id))

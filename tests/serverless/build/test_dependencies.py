@@ -30,7 +30,8 @@ from sixfold_functions.serverless.isolation.launch import open_launch
 from sixfold_functions.serverless.model import Version
 from sixfold_functions.shared import sandbox
 
-OLD, NEW = build_wheel("greeting", "1.0"), build_wheel("greeting", "2.0")
+OLD = build_wheel("greeting", "1.0")
+NEW = build_wheel("greeting", "2.0")
 PYPROJECT = """
 [project]
 name = "shop"
@@ -95,7 +96,8 @@ async def test_packages_are_compiled_shared_and_can_replace_those_of_the_core(pr
         "requirements.txt": f"{LOCAL_INDEX}-r more/base.txt  # a comment\nwindows-only; os_name == 'nt'",
         "more/base.txt": "-r ../requirements.txt\ngreeting",
     }
-    first, second = await lock(process, files), await lock(process, {**files, "app.py": "changed = True"})
+    first = await lock(process, files)
+    second = await lock(process, {**files, "app.py": "changed = True"})
     assert await list_pins(process, first) == [("cronsim", "99.0"), ("greeting", "1.0")]
     assert all((await installation.read_lock(process, first)).pins.values()), "each package has a hash"
     await asyncio.gather(*(installation.install(process, version) for version in (first, first, second)))
@@ -239,7 +241,8 @@ async def test_the_build_of_a_package_cannot_read_the_data_directory(process: Pr
 async def test_only_what_no_version_needs_is_collected_after_a_day(process: Process) -> None:
     live = await lock(process, {**OLD, "requirements.txt": f"{LOCAL_INDEX}greeting"})
     await installation.install(process, live)
-    directories, digests = list_installed(process), {live.code.digest, live.code.lock_digest}
+    directories = list_installed(process)
+    digests = {live.code.digest, live.code.lock_digest}
     await installation.install(process, await lock(process, {**NEW, "requirements.txt": f"{LOCAL_INDEX}greeting"}))
     await catalog.STORE.write(process, catalog.VERSIONS.put("shop/1", live))
     report = await garbage_collection.collect(process, [capability])

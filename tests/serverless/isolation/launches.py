@@ -25,7 +25,8 @@ from sixfold_functions.serverless.build import installation
 from sixfold_functions.serverless.isolation.launch import Launch, open_launch
 from sixfold_functions.serverless.model import Configuration, Version
 
-NAME, ID = "shop", "id-shop"
+NAME = "shop"
+ID = "id-shop"
 _PROBE = Path(__file__).with_name("probe.py").read_text()
 TRUST = document({"Effect": "Allow", "Principal": {"Service": "lambda.amazonaws.com"}, "Action": "sts:AssumeRole"})
 

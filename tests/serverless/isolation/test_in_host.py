@@ -76,7 +76,8 @@ def fill(size_mb):
 
 
 async def test_temporary_files_are_limited_and_end_with_their_worker(host: Host) -> None:
-    bus, launches = host.process.require_bus(), host.process.data_dir / launch.LAUNCHES
+    bus = host.process.require_bus()
+    launches = host.process.data_dir / launch.LAUNCHES
     await bus.create_topics([TopicSpec(name=name, partitions=1) for name in ("asked", "done")])
     source = SOURCE.format(prelude=WRITE_FILES).replace("attempts_max=2", "attempts_max=1")
     await host.release(await host.publish_version(source, WORK))

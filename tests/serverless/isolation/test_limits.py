@@ -97,7 +97,8 @@ async def test_processes_threads_and_files_are_limited(
 async def test_stacks_reserved_addresses_mapped_files_and_forks_do_not_count(tmp_path: Path) -> None:
     if platform.find_file_system_type(tmp_path) == "tmpfs":
         missing("a temporary directory on a disk, because a mapped file in tmpfs is memory; set TMPDIR")
-    child, clock = await start(ORDINARY, tmp_path), CountingClock()
+    child = await start(ORDINARY, tmp_path)
+    clock = CountingClock()
     assert child.stdout
     await child.stdout.readline()
     limit_task = asyncio.create_task(limits.enforce_limits(clock, child.pid, LIMIT_MB))

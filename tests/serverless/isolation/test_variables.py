@@ -95,7 +95,8 @@ async def test_no_policy_lets_a_user_use_or_choose_the_services_key(system: Syst
 
 
 async def test_a_users_key_needs_the_callers_permissions_and_a_grant_for_the_role(system: System) -> None:
-    kms, process = await principals.operator(system, "kms"), system.process
+    kms = await principals.operator(system, "kms")
+    process = system.process
     key = (await call(kms.create_key))["KeyMetadata"]["Arn"]
     configuration = await create_role(system)
 

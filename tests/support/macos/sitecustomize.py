@@ -28,10 +28,17 @@ LINUX_NAMES = {
 }
 LINUX_FUNCTIONS = {"prctl", "syscall", "memfd_create", "mallopt", "setns"}
 SUN_PATH_BYTES = 104
-SOL_LOCAL, LOCAL_PEERCRED, LOCAL_PEERPID, F_FULLFSYNC = 0, 1, 2, 51
-SO_PEERCRED, TCP_KEEPIDLE = socket.SO_PEERCRED, socket.TCP_KEEPIDLE
+SOL_LOCAL = 0
+LOCAL_PEERCRED = 1
+LOCAL_PEERPID = 2
+F_FULLFSYNC = 51
+SO_PEERCRED = socket.SO_PEERCRED
+TCP_KEEPIDLE = socket.TCP_KEEPIDLE
 
-linux_fchmod, linux_fcntl, linux_getsockopt, linux_stat = os.fchmod, fcntl.fcntl, socket.socket.getsockopt, os.stat
+linux_fchmod = os.fchmod
+linux_fcntl = fcntl.fcntl
+linux_getsockopt = socket.socket.getsockopt
+linux_stat = os.stat
 
 
 def hide_proc(path: object) -> None:

@@ -147,7 +147,8 @@ REPORTS_MAX = 32
 """The gateway's limits for a long poll and for the reports in one request; see `messages.py`."""
 GROUPS_PER_POLL_MAX = 50
 """Number of groups for which one poll asks whether they still exist."""
-BACKOFF_S, BACKOFF_S_MAX = 0.4, 10.0
+BACKOFF_S = 0.4
+BACKOFF_S_MAX = 10.0
 """First and longest wait before a request is repeated. CodeDeploy's agent waits up to 90 s."""
 STOP_TIMEOUT_S = 7.0
 """How long a stopping agent waits for its running command. It is a little more than `hook_script.KILL_AFTER_S`."""
@@ -179,7 +180,8 @@ def check_settings(settings: Settings) -> None:
             raise StartError(f"expected the name of one user in each --role-user, found {user!r}")
         if os.geteuid() != 0:
             raise StartError(f"only an agent that runs as root can give the role to {user}; remove --role-user")
-    pem, mode = b"", 0
+    pem = b""
+    mode = 0
     with contextlib.suppress(OSError), open(settings.public_key, "rb") as file:
         pem = file.read(4096)
     if b"-----BEGIN PUBLIC KEY-----" not in pem:
@@ -361,7 +363,9 @@ class Agent:
     # The thread that polls.
 
     def _poll(self) -> None:
-        after, failures, wait_s = -1, 0, 0.0
+        after = -1
+        failures = 0
+        wait_s = 0.0
         while not self._stopping:
             try:
                 envelopes, role, deleted_ids = self._connection.poll_commands(after, wait_s, self._list_groups())
@@ -374,10 +378,12 @@ class Agent:
                 for group_id in deleted_ids:
                     self._delete_revisions(group_id)
             except (GatewayError, ChildProcessError) as error:
-                after, failures = -1, failures + 1  # the system may come back from a restore, with lower offsets
+                after = -1  # the system may come back from a restore, with lower offsets
+                failures = failures + 1
                 self._back_off("cannot receive commands", error, failures)
             else:
-                after, failures = max([after, *(envelope["position"] for envelope in envelopes)]), 0
+                after = max([after, *(envelope["position"] for envelope in envelopes)])
+                failures = 0
 
     def _list_groups(self) -> list[str]:
         """Returns the ids of the groups that have revisions here; a random selection if there are many."""
@@ -437,7 +443,8 @@ class Agent:
             self._stop_deployment(build_deployment_key(command))
             return False
         if self._running or self._waiting:
-            self._waiting[key], self._heartbeats[key] = {**request, "accepted": True}, 0.0
+            self._waiting[key] = {**request, "accepted": True}
+            self._heartbeats[key] = 0.0
             return False
         self._heartbeats[key] = _monotonic_s() + command["heartbeat_ms"] / 1000
         self._start(command, child)
@@ -472,7 +479,8 @@ class Agent:
                     key = next(iter(self._waiting))
                     self._start(self._journal.commands[key], _Child(self._waiting.pop(key)))
                 assert self._running is not None
-                key, child = build_command_key(self._running[0]), self._running[1]
+                key = build_command_key(self._running[0])
+                child = self._running[1]
             self._follow(key, child)
 
     def _follow(self, key: str, child: _Child) -> None:
@@ -526,9 +534,11 @@ class Agent:
 
     def _take_due_heartbeats(self, count_max: int) -> list[Document]:
         """Returns the heartbeats to send now, and sets the times of the next ones."""
-        commands, now_s = self._journal.commands, _monotonic_s()
+        commands = self._journal.commands
+        now_s = _monotonic_s()
         self._heartbeats = {key: due_s for key, due_s in self._heartbeats.items() if key in commands}
-        first_deployment_id, heartbeats = next(iter(commands.values()), {}).get("deployment_id"), []
+        first_deployment_id = next(iter(commands.values()), {}).get("deployment_id")
+        heartbeats = []
         for key in [key for key, due_s in self._heartbeats.items() if due_s <= now_s][:count_max]:
             command = commands[key]
             self._heartbeats[key] = now_s + command["heartbeat_ms"] / 1000

@@ -203,7 +203,8 @@ class _PlanBuilder:
 
         An application's user must not be able to lead the agent into the directories of others, such as /etc.
         """
-        owner, target = link.lstat().st_uid, link.resolve()
+        owner = link.lstat().st_uid
+        target = link.resolve()
         if not target.is_relative_to(self._root):
             raise OutsideRootError(f"{path} leads out of the instance's root through a symbolic link")
         if owner not in (0, os.geteuid(), target.stat().st_uid):

@@ -265,7 +265,8 @@ class _Runner:
             with target.open("wb") as file:
                 self._connection.download(self._command.artifact, file, bundle.DOWNLOAD_BYTES_MAX)
 
-        deadline_s, failures = self._clock.monotonic() + DOWNLOAD_S_MAX, 0
+        deadline_s = self._clock.monotonic() + DOWNLOAD_S_MAX
+        failures = 0
         while True:
             try:
                 return await asyncio.to_thread(download)

@@ -60,7 +60,8 @@ async def _list(request: Request) -> Result:
 async def _rename(request: Request) -> Result:
     name = request.parameters["applicationName"]
     await request.authorize_application(name)
-    application, new_name = request.require_application(name), request.parameters.get("newApplicationName", name)
+    application = request.require_application(name)
+    new_name = request.parameters.get("newApplicationName", name)
     if new_name != name and await request.authorize_application(new_name):
         message = f"The application name: {new_name} you want to update to already exist"
         raise AwsError("ApplicationAlreadyExistsException", message)

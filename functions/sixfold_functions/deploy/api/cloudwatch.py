@@ -89,7 +89,8 @@ async def _set_state(request: Request) -> Result:
 async def _describe(request: Request) -> Result:
     """Lists alarms. The filter `StateValue` is applied after paging, so a page can be short although more follow."""
     parameters = request.parameters
-    names, prefix = parameters.get("AlarmNames"), parameters.get("AlarmNamePrefix", "")
+    names = parameters.get("AlarmNames")
+    prefix = parameters.get("AlarmNamePrefix", "")
     for name in names or ("*",):
         await _authorize_alarm(request, name)
     # Alarms have no actions and no composite alarms here, so these filters match none.

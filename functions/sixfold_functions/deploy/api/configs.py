@@ -87,7 +87,8 @@ async def _authorize_name(request: Request) -> str:
 
 
 async def _create(request: Request) -> Result:
-    name, stored = await _authorize_name(request), request.catalog.configs
+    name = await _authorize_name(request)
+    stored = request.catalog.configs
     if name.startswith(plan.PREFIX):
         message = f"The prefix {plan.PREFIX} is reserved for predefined configuration names"
         raise AwsError("InvalidDeploymentConfigNameException", message)
@@ -110,7 +111,8 @@ def _check_for_servers(config: Config) -> None:
         message = "Traffic routing configuration should be null for Server deployment configuration"
         raise AwsError("InvalidTrafficRoutingConfigurationException", message)
     _check_healthy(config.minimum_healthy_hosts or MinimumHealthyHosts(), "InvalidMinimumHealthyHostValueException")
-    zonal, code = config.zonal_config or ZonalConfig(), "InvalidZonalDeploymentConfigurationException"
+    zonal = config.zonal_config or ZonalConfig()
+    code = "InvalidZonalDeploymentConfigurationException"
     if zonal.minimum_healthy_hosts_per_zone:
         _check_healthy(zonal.minimum_healthy_hosts_per_zone, code)
     for member, wait_s in (
@@ -122,7 +124,8 @@ def _check_for_servers(config: Config) -> None:
 
 
 def _check_healthy(hosts: MinimumHealthyHosts, code: str) -> None:
-    kind, value = hosts.type, hosts.value or 0
+    kind = hosts.type
+    value = hosts.value or 0
     if not kind:
         raise AwsError(code, "The minimum healthy hosts need a type: HOST_COUNT or FLEET_PERCENT")
     if value < 0 or (kind == "FLEET_PERCENT" and value >= 100):
@@ -131,7 +134,8 @@ def _check_healthy(hosts: MinimumHealthyHosts, code: str) -> None:
 
 
 def _check_routing(config: Config) -> None:
-    platform, routing = config.compute_platform, config.traffic_routing_config or {}
+    platform = config.compute_platform
+    routing = config.traffic_routing_config or {}
     if config.minimum_healthy_hosts:
         raise AwsError("InvalidMinimumHealthyHostValueException", f"A {platform} configuration has no healthy hosts")
     if config.zonal_config:

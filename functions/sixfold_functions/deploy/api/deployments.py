@@ -56,7 +56,8 @@ _MESSAGES: Mapping[str, str] = {
 
 
 async def _create(request: Request) -> Result:
-    parameters, process = request.parameters, request.process
+    parameters = request.parameters
+    process = request.process
     names = parameters["applicationName"], parameters["deploymentGroupName"]
     await request.authorize_group(*names)
     group = request.require_group(*names)
@@ -147,7 +148,8 @@ async def _check_options(request: Request, group: Group) -> None:
     revisions.check_description(request, "Deployment")
     groups.check_alarms(parameters.get("overrideAlarmConfiguration", {}))
     groups.check_rollback(parameters.get("autoRollbackConfiguration", {}))
-    targets, code = parameters.get("targetInstances", {}), "InvalidTargetInstancesException"
+    targets = parameters.get("targetInstances", {})
+    code = "InvalidTargetInstancesException"
     if any(targets.values()) and not group.style.is_blue_green:
         raise AwsError(code, "Only a blue/green deployment takes targetInstances")
     check_exclusive(targets, "tagFilters", "ec2TagSet", code)
@@ -278,7 +280,8 @@ def _to_info(request: Request, history: client.History, deployment: DeploymentCh
     settings = to_members(group) if group else {}
     others = history.list_newest_first(deployment.group_id)
     earlier = [other for other in others if other.number < deployment.number]
-    options, has_ended = json.loads(deployment.options or "{}"), deployment.status in model.ENDED
+    options = json.loads(deployment.options or "{}")
+    has_ended = deployment.status in model.ENDED
     style = replace(group.style, deployment_type="IN_PLACE") if group else DeploymentStyle()
     info = {
         "computePlatform": "Server",
@@ -331,7 +334,8 @@ def _format_origin(deployment: DeploymentChanged) -> Result:
 
     `rollbackInfo` links a failed deployment and its rollback to each other.
     """
-    deployment_id, rollback_id = deployment.deployment_id, deployment.rollback_id
+    deployment_id = deployment.deployment_id
+    rollback_id = deployment.rollback_id
     if deployment.creator.startswith(model.ROLLBACK):
         failed_id = deployment.creator.removeprefix(model.ROLLBACK)
         message = f"Deployment {deployment_id} is triggered to roll back deployment {failed_id}."
@@ -361,8 +365,10 @@ async def _get_many(request: Request) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    parameters, group_id = request.parameters, ""
-    application, name = parameters.get("applicationName"), parameters.get("deploymentGroupName")
+    parameters = request.parameters
+    group_id = ""
+    application = parameters.get("applicationName")
+    name = parameters.get("deploymentGroupName")
     if application and name:
         await request.authorize_group(application, name)
         group_id = request.require_group(application, name).id
@@ -375,7 +381,8 @@ async def _list(request: Request) -> Result:
     times = {
         member: round(1000 * moment.timestamp()) for member, moment in parameters.get("createTimeRange", {}).items()
     }
-    start_ms, end_ms = times.get("start", -(10**15)), times.get("end", 10**15)
+    start_ms = times.get("start", -(10**15))
+    end_ms = times.get("end", 10**15)
     if start_ms > end_ms:
         raise AwsError("InvalidTimeRangeException", "The start of createTimeRange is after its end")
     statuses = parameters.get("includeOnlyStatuses")
@@ -410,7 +417,8 @@ async def _stop(request: Request) -> Result:
         message = "No more commands will be scheduled for execution in the deployment instances"
         return {"status": "Succeeded", "statusMessage": message}
     caller = iam.format_session_arn(request.session) if request.gateway else "an operator"
-    reason, rollback = f"stopped by {caller}", request.parameters.get("autoRollbackEnabled")
+    reason = f"stopped by {caller}"
+    rollback = request.parameters.get("autoRollbackEnabled")
     await client.signal(request.process, deployment, "stop", source=SOURCE, reason=reason, rollback=rollback)
     return {"status": "Pending", "statusMessage": "Stopping the deployment"}
 
@@ -558,7 +566,8 @@ async def _paginate_targets(request: Request, member: str, statuses: Sequence[st
 
 async def _list_targets(request: Request) -> Result:
     filters = request.parameters.get("targetFilters", {})
-    statuses, labels = filters.get("TargetStatus", ()), filters.get("ServerInstanceLabel", ())
+    statuses = filters.get("TargetStatus", ())
+    labels = filters.get("ServerInstanceLabel", ())
     if not set(statuses) <= {*_TARGET_STATUSES, "Unknown"}:
         raise AwsError("InvalidInstanceStatusException", f"A TargetStatus is one of {', '.join(_TARGET_STATUSES)}")
     if not set(labels) <= {"Blue", "Green"}:
@@ -567,10 +576,8 @@ async def _list_targets(request: Request) -> Result:
 
 
 async def _list_instances(request: Request) -> Result:
-    statuses, labels = (
-        request.parameters.get("instanceStatusFilter", ()),
-        request.parameters.get("instanceTypeFilter", ()),
-    )
+    statuses = request.parameters.get("instanceStatusFilter", ())
+    labels = request.parameters.get("instanceTypeFilter", ())
     return await _paginate_targets(request, "instancesList", statuses, labels)
 
 

@@ -60,12 +60,11 @@ _DEFAULTS: Result = {
 
 
 async def _create(request: Request) -> Result:
-    application_name, name = request.parameters["applicationName"], request.parameters["deploymentGroupName"]
+    application_name = request.parameters["applicationName"]
+    name = request.parameters["deploymentGroupName"]
     existing = await request.authorize_group(application_name, name)
-    application, arn = (
-        request.require_application(application_name),
-        build_arn("deploymentgroup", f"{application_name}/{name}"),
-    )
+    application = request.require_application(application_name)
+    arn = build_arn("deploymentgroup", f"{application_name}/{name}")
     if existing:
         raise _name_taken_error(name)
     check_group_limit(request, application)
@@ -85,9 +84,11 @@ async def _create(request: Request) -> Result:
 
 
 async def _update(request: Request) -> Result:
-    application, name = request.parameters["applicationName"], request.parameters["currentDeploymentGroupName"]
+    application = request.parameters["applicationName"]
+    name = request.parameters["currentDeploymentGroupName"]
     await request.authorize_group(application, name)
-    group, new_name = request.require_group(application, name), request.parameters.get("newDeploymentGroupName", name)
+    group = request.require_group(application, name)
+    new_name = request.parameters.get("newDeploymentGroupName", name)
     if new_name != name and await request.authorize_group(application, new_name):
         raise _name_taken_error(new_name)
     new_arn = build_arn("deploymentgroup", f"{application}/{new_name}")
@@ -268,7 +269,8 @@ def _choose_tag_filters(settings: Result, members: dict[str, Any]) -> None:
     A group has either a list of tag filters or a tag set, so a new one of either kind removes the other.
     """
     for filters_member, set_member, label, name, code in _TAG_MEMBERS:
-        filters, lists = settings.get(filters_member, []), settings.get(set_member, {}).get(f"{set_member}List", [])
+        filters = settings.get(filters_member, [])
+        lists = settings.get(set_member, {}).get(f"{set_member}List", [])
         if filters and lists:
             raise AwsError(
                 f"Invalid{name}TagCombinationException",
@@ -338,7 +340,8 @@ def _check_other_platform(group: Group, settings: Result) -> None:
 
 
 def _check_traffic(group: Group) -> None:
-    controlled, code = group.style.controls_traffic, "InvalidLoadBalancerInfoException"
+    controlled = group.style.controls_traffic
+    code = "InvalidLoadBalancerInfoException"
     if group.style.is_blue_green and not controlled:
         message = "BLUE_GREEN deployment type not supported with WITHOUT_TRAFFIC_CONTROL option"
         raise AwsError("InvalidDeploymentStyleException", message)

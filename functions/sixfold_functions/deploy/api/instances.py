@@ -78,11 +78,13 @@ async def _get_existing(request: Request, name: str) -> Instance:
 
 
 async def _register(request: Request) -> Result:
-    name, instances = request.parameters["instanceName"], request.catalog.instances
+    name = request.parameters["instanceName"]
+    instances = request.catalog.instances
     existing = await _authorize_instance(request, name)
     _check_not_reserved(name)
     member = _get_identity_member(request.parameters)
-    arn, (code, form, in_use_message) = request.parameters[member], _IDENTITIES[member]
+    arn = request.parameters[member]
+    (code, form, in_use_message) = _IDENTITIES[member]
     if not re.fullmatch(form, arn, re.ASCII):
         raise AwsError(f"Invalid{code}Exception", f"{member} is {arn[:ECHO_CHARS_MAX]!r}; expected the form {form}")
     if existing:

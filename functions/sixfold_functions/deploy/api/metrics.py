@@ -29,7 +29,8 @@ def create_source(process: Process) -> MetricSource:
 
 async def _collect_samples(process: Process) -> list[Sample]:
     deploy_catalog = await catalog.read(process)
-    groups, applications = deploy_catalog.groups, deploy_catalog.applications
+    groups = deploy_catalog.groups
+    applications = deploy_catalog.applications
     deployments = Counter(dict.fromkeys((*model.NEXT, *model.ENDED), 0))
     instances = Counter(dict.fromkeys((model.PENDING, model.IN_PROGRESS, model.READY, *model.TARGET_ENDED), 0))
     newest: dict[str, DeploymentChanged] = {}

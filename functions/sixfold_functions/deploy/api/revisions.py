@@ -128,7 +128,8 @@ def build_registration(
     request: Request, application: Application, location: RevisionLocation, description: str | None = None
 ) -> list[catalog.Change]:
     """Returns the changes that register the revision at `location`, or update its description."""
-    key, others = build_revision_key(application, location), list_revisions(request, application)
+    key = build_revision_key(application, location)
+    others = list_revisions(request, application)
     # The oldest registrations are deleted, so their times must ascend even if the clock goes back.
     register_time = max([request.now_s, *(other.register_time + 0.001 for other in others.values())])
     revision = others.pop(key, Revision(location=location, register_time=register_time))
@@ -165,7 +166,8 @@ async def _list_with_usage(request: Request, application: Application) -> dict[s
     for group in request.list_groups(application):
         deployments = history.list_newest_first(group.id)
         for deployment in deployments:
-            at_s, source = deployment.created_at_ms / 1000, deployment.location or deployment.artifact
+            at_s = deployment.created_at_ms / 1000
+            source = deployment.location or deployment.artifact
             if source not in keys:
                 location = get_location(deployment)
                 keys[source] = build_revision_key(application, location)
@@ -217,8 +219,10 @@ async def _get_many(request: Request) -> Result:
 
 
 async def _list(request: Request) -> Result:
-    application, parameters = await _get_application(request), request.parameters
-    bucket, prefix = parameters.get("s3Bucket"), parameters.get("s3KeyPrefix", "")
+    application = await _get_application(request)
+    parameters = request.parameters
+    bucket = parameters.get("s3Bucket")
+    prefix = parameters.get("s3KeyPrefix", "")
     if prefix and not bucket:
         message = "S3 object key prefix filter specified without specifying bucket name"
         raise AwsError("BucketNameFilterRequiredException", message)
@@ -226,7 +230,8 @@ async def _list(request: Request) -> Result:
     unwanted = {"include": False, "exclude": True}.get(parameters.get("deployed", "ignore"))
     items = []
     for key, revision in (await _list_with_usage(request, application)).items():
-        info, s3_location = revision["genericRevisionInfo"], revision["revisionLocation"].get("s3Location", {})
+        info = revision["genericRevisionInfo"]
+        s3_location = revision["revisionLocation"].get("s3Location", {})
         elsewhere = bucket and (
             s3_location.get("bucket") != bucket or not s3_location.get("key", "").startswith(prefix)
         )

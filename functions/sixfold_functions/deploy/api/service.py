@@ -42,7 +42,8 @@ _OPERATIONS: Mapping[str, Operation[Request]] = {
     **tags.OPERATIONS,
 }
 
-_APPLICATION, _GROUP = build_arn("application", "*"), build_arn("deploymentgroup", "*")
+_APPLICATION = build_arn("application", "*")
+_GROUP = build_arn("deploymentgroup", "*")
 _declare = functools.partial(permissions.declare, "codedeploy")
 _DECLARATIONS = {
     **_declare([*applications.OPERATIONS, *revisions.OPERATIONS], _APPLICATION),

@@ -18,8 +18,10 @@ from sixfold_functions.shared.aws.tags import ErrorTemplate, TagRules
 
 Tags = Sequence[Mapping[str, str]]
 
-KEY_CHARS_MAX, VALUE_CHARS_MAX = 128, 256
-FILTERS_MAX, FILTER_LISTS_MAX = 10, 3
+KEY_CHARS_MAX = 128
+VALUE_CHARS_MAX = 256
+FILTERS_MAX = 10
+FILTER_LISTS_MAX = 3
 _INVALID = "InvalidTagsToAddException"
 _ARN = re.compile(r"arn:aws[a-z-]*:([^:]+):[^:]*:([^:]*):(.+)")
 _TAGGABLE = re.compile(r"application:([^:/]+)|deploymentgroup:([^:/]+)/([^:/]+)")

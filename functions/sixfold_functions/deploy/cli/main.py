@@ -98,7 +98,8 @@ async def create(
     options: dict[str, Any] = {"sha256": sha256} if sha256 else {}
     if replace_with:
         options["targetInstances"] = {"autoScalingGroups": [replace_with]}
-    artifact, name = "", commit or sha256 or "s3"
+    artifact = ""
+    name = commit or sha256 or "s3"
     deployment_id = model.derive_deployment_id(secrets.token_hex())
     if directory:
         artifact = await _store_directory(process, deployment_id, directory)
@@ -198,7 +199,8 @@ def _report(deployment: DeploymentChanged) -> Result:
 
 
 def _format_outcome(deployment: DeploymentChanged) -> str:
-    name, reason = deployment.deployment_id, deployment.reason
+    name = deployment.deployment_id
+    reason = deployment.reason
     outcome = {
         model.SUCCEEDED: f"succeeded, but not everywhere: {reason}" if reason else "succeeded",
         model.FAILED: f"failed: {reason}",

@@ -135,17 +135,20 @@ class ProgressPrinter:
 
     def __call__(self, change: Change) -> None:
         if isinstance(change, DeploymentChanged):
-            instance, lines = "", [] if change.status in model.ENDED else [format_hint(change)]
+            instance = ""
+            lines = [] if change.status in model.ENDED else [format_hint(change)]
         elif change.planned and change.instance in self._without_agent:
             instance = change.instance
             advice = f"start it, or remove the instance with `sixfold deploy deregister {instance}`"
             lines = [f"{instance}  its agent has never connected; {advice}"]
         elif change.step is None:
-            instance, lines = change.instance, [change.message and f"{change.instance}  {change.message}"]
+            instance = change.instance
+            lines = [change.message and f"{change.instance}  {change.message}"]
         elif change.step.status == model.IN_PROGRESS:
             return
         else:
-            step, instance = change.step, change.instance
+            step = change.step
+            instance = change.instance
             summary = f"{instance}  {step.lifecycle_event}  {step.status}{step.message and ': '}{step.message}"
             lines = [summary, *(f"  {line}" for line in _get_failure_output(step))]
         if lines != self._last.get(instance):

@@ -55,8 +55,10 @@ _DOWNLOAD_S_MAX = 1200
 _REDIRECTS_MAX = 5
 _NO_VERSION = "null"
 """S3's version of an object in a bucket without versions."""
-_INVALID, _MISSING = "INVALID_REVISION", "REVISION_MISSING"
-_OWNER, _REPOSITORY = r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}", r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,100}"
+_INVALID = "INVALID_REVISION"
+_MISSING = "REVISION_MISSING"
+_OWNER = r"[A-Za-z0-9][A-Za-z0-9_-]{0,99}"
+_REPOSITORY = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,100}"
 _TOKEN_NAME = re.compile(rf"{_OWNER}(/{_REPOSITORY})?")
 _TOKEN = re.compile(r"[!-~]{1,1024}")
 _Word = Annotated[str, msgspec.Meta(pattern=r"\A[ -~]{0,1024}\Z")]
@@ -163,7 +165,8 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     Returns the digest of the stored archive. `expected` is the SHA-256 that the download must have; empty skips this
     check.
     """
-    s3, github = location.s3, location.github
+    s3 = location.s3
+    github = location.github
     if s3 and s3.bucket == owners.BUCKET:
         _check_object(s3, e_tag=uploads.format_etag(s3.key), version=_NO_VERSION)
         if s3.bundle_type == "tgz":
@@ -178,7 +181,8 @@ async def _fetch(process: Process, owner: Owner, location: _Location, expected: 
     else:
         raise PlanError(_INVALID, "found no revision; expected an artifact, an s3Location or a gitHubLocation")
     with tempfile.TemporaryDirectory(prefix="sixfold-deploy-") as directory:
-        fetched, converted = Path(directory) / "fetched", Path(directory) / "bundle.tar.gz"
+        fetched = Path(directory) / "fetched"
+        converted = Path(directory) / "bundle.tar.gz"
         _check_digest(await _save(chunks, fetched), expected)
         await asyncio.to_thread(convert, fetched, converted)
         return await process.objects.put(owner, converted, bytes_max=bundle.DOWNLOAD_BYTES_MAX)
@@ -278,7 +282,8 @@ def _open_s3_store(bucket: str) -> S3Store:
 
     region = os.environ.get(S3_REGION) or "us-east-1"
     endpoint = os.environ.get(S3_ENDPOINT) or f"https://s3.{region}.amazonaws.com"
-    key, secret = os.environ.get(S3_ACCESS_KEY_ID, ""), os.environ.get(S3_SECRET_ACCESS_KEY, "")
+    key = os.environ.get(S3_ACCESS_KEY_ID, "")
+    secret = os.environ.get(S3_SECRET_ACCESS_KEY, "")
     credential: S3Credential = {"access_key_id": key, "secret_access_key": secret, "expires_at": None}
     return S3Store(
         bucket,

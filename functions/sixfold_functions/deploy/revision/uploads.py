@@ -16,7 +16,8 @@ BUCKET_PREFIX = "sixfold-"
 """Buckets with this prefix are Sixfold's own, also if another store is configured."""
 STORE_PREFIX = "SIXFOLD_DEPLOY_S3_"
 """The prefix of the variables that configure another store."""
-OWNER_KIND, PARTS_OWNER_KIND = "upload", "upload-parts"
+OWNER_KIND = "upload"
+PARTS_OWNER_KIND = "upload-parts"
 
 
 def is_own_bucket(bucket: str) -> bool:

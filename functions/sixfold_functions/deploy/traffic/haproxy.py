@@ -20,7 +20,8 @@ from sixfold_functions.deploy.traffic.servers import CHECK, Server, Status
 WAIT_S_MAX = 600
 CHECK_TIMEOUT_S = 5
 """Time for an instance to answer one health check."""
-CONFIGURATION, SOCKET = "haproxy.cfg", "admin.sock"
+CONFIGURATION = "haproxy.cfg"
+SOCKET = "admin.sock"
 LISTEN_VARIABLE = "LISTEN_FD"
 """Tells Sixfold's HAProxy the descriptor of its listening socket."""
 TIMEOUT_S = 5.0
@@ -144,7 +145,8 @@ def list_old_processes(socket: str, pid: int, earlier: Iterable[int] = ()) -> li
     It checks the pids in `earlier`, and those in the option `-sf` of the process `pid`. Returns None if HAProxy does
     not run on this machine.
     """
-    tcp, argv = TCP_SOCKET.fullmatch(socket), _read_command_line(pid)
+    tcp = TCP_SOCKET.fullmatch(socket)
+    argv = _read_command_line(pid)
     if not argv or (tcp and not re.fullmatch(r"localhost|::1|127\.[0-9.]+", tcp[1])):
         return None
     match = re.search(r" -sf((?: [0-9]+)+)", " ".join(argv))

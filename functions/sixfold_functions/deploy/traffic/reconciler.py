@@ -24,7 +24,8 @@ from sixfold_functions.deploy.traffic import haproxy, servers
 from sixfold_functions.deploy.traffic.servers import Observation, Pool
 from sixfold_functions.deploy.traffic.settings import Balancer, format_endpoint
 
-BUSY_INTERVAL_S, IDLE_INTERVAL_S = 0.1, 1.0
+BUSY_INTERVAL_S = 0.1
+IDLE_INTERVAL_S = 1.0
 """Time between two checks while a change is in progress, and otherwise."""
 PROBES_MAX = 200
 """Number of health checks at the same time."""
@@ -64,7 +65,8 @@ async def _observe_instances(
 
     Also checks the health of the instances that wait to get traffic.
     """
-    addresses, unhealthy = dict[str, str](), dict[str, str]()
+    addresses = dict[str, str]()
+    unhealthy = dict[str, str]()
     semaphore = asyncio.Semaphore(PROBES_MAX)
 
     async def observe(name: str, change: servers.Change) -> None:
@@ -118,11 +120,9 @@ async def _observe_haproxy(
 
 
 def _configure(balancer: Balancer, pool: Pool, ctx: Context) -> None:
-    path, text = (
-        balancer.directory(ctx.data_dir) / haproxy.CONFIGURATION,
-        haproxy.render_configuration(
-            pool.servers, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
-        ),
+    path = balancer.directory(ctx.data_dir) / haproxy.CONFIGURATION
+    text = haproxy.render_configuration(
+        pool.servers, backend=balancer.backend, health_path=balancer.health_path, drain_s=balancer.drain_s
     )
     if not path.exists() or path.read_bytes() != text:
         private_files.replace(path, text)

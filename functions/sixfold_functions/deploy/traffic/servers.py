@@ -119,11 +119,13 @@ def request(
 
     The new change fails if its instance name is invalid. An unfinished older change fails if the new one replaces it.
     """
-    name, change = change_request.instance, Change(request=change_request, started_at_ms=now_ms)
+    name = change_request.instance
+    change = Change(request=change_request, started_at_ms=now_ms)
     if not NAME.fullmatch(name):
         problem = f"HAProxy cannot have a server {name[:120]!r}; expected a name of letters, digits and . _ -"
         return pool, report(change, now_ms, model.FAILED, problem)
-    server, reports = pool.servers.get(name, Server()), []
+    server = pool.servers.get(name, Server())
+    reports = []
     if change_request.action in ("allow", "weigh"):
         server = replace(server, weight=max(1, min(change_request.weight, WEIGHT_MAX)))
     if change_request.action == "allow":
@@ -151,7 +153,8 @@ def follow_selection(
         name: replace(server, was_selected=True) if name in selected else server
         for name, server in pool.servers.items()
     }
-    pool, reports = replace(pool, servers=servers), []
+    pool = replace(pool, servers=servers)
+    reports = []
     for name, server in servers.items():
         is_leaving = server.change.request.action == "remove" if server.change else server.state == "removed"
         if server.was_selected and name not in selected and not is_leaving:
@@ -201,7 +204,8 @@ def advance(pool: Pool, observation: Observation) -> tuple[Pool, list[Deployment
     Returns the new state of `pool`, and a report for each such change that has ended.
     """
     passed_ms = max(0, min(observation.now_ms - pool.checked_ms, PAUSE_MS_MAX)) if pool.checked_ms else 0
-    servers, reports = dict(pool.servers), []
+    servers = dict(pool.servers)
+    reports = []
     up = {name for name, live_status in (observation.live or {}).items() if live_status.status == "UP"}
     up -= {name for name, pool_server in servers.items() if pool_server.state in ("blocked", "removed")}
     for name, before in pool.servers.items():
@@ -236,7 +240,8 @@ def _enter_second_stage(server: Server, change: Change, **fields: object) -> _Ne
 
 
 def _allow(name: str, server: Server, change: Change, observation: Observation, rejection: str) -> _Next:
-    live, blocked = (observation.live or {}).get(name), replace(server, state="blocked")
+    live = (observation.live or {}).get(name)
+    blocked = replace(server, state="blocked")
     if change.switched:
         if live and (live.status, live.address) == ("UP", server.address):
             return _Next(server, model.SUCCEEDED)
@@ -260,7 +265,8 @@ def _take_out(name: str, server: Server, change: Change, observation: Observatio
             return _Next(server, model.SUCCEEDED)
         return _enter_second_stage(server, change, state="blocked")
     if observation.live is not None:
-        live, address = observation.live.get(name), observation.addresses[name]
+        live = observation.live.get(name)
+        address = observation.addresses[name]
         if live is None and address:
             for other, status in observation.live.items():
                 if status.address == address and not status.drained:

@@ -68,7 +68,8 @@ async def run(process: Process) -> None:
     balancer = (await catalog.read(process)).balancers.get(name)
     if balancer is None or balancer.socket:
         raise UsageError(f"Sixfold runs no load balancer {name!r}; list them with `sixfold deploy balancer list`")
-    reload, children = asyncio.Event(), list[asyncio.subprocess.Process]()
+    reload = asyncio.Event()
+    children = list[asyncio.subprocess.Process]()
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload.set)
     with listen(balancer.host, balancer.port) as listener:
         try:
@@ -100,7 +101,8 @@ async def _start(
     Appends the new process to `children`. Raises HAProxyError.
     """
     platform.require_procfs("a load balancer")
-    programs, directory = await asyncio.to_thread(find_programs), balancer.directory(process.data_dir)
+    programs = await asyncio.to_thread(find_programs)
+    directory = balancer.directory(process.data_dir)
     async with balancer.lock(process.data_dir).hold(process.clock):
         private_files.write_new(
             directory / haproxy.CONFIGURATION,

@@ -36,7 +36,8 @@ class Balancer(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     """Longest wait for an instance to become healthy."""
 
     def __post_init__(self) -> None:
-        name, port = "1 to 100 letters, digits or . _ -", "1 to 65535"
+        name = "1 to 100 letters, digits or . _ -"
+        port = "1 to 65535"
         seconds = f"more than 0 and at most {haproxy.WAIT_S_MAX} seconds"
         tcp = haproxy.TCP_SOCKET.fullmatch(self.socket)
         reachable = 0 < int(tcp[2]) < 65536 if tcp else self.socket[:1] in ("", "/")

@@ -52,7 +52,8 @@ def _parse_content(request: CodeCommitRequest, member: str, subject: str, previo
     expected_hash = request.parameters.get("existingRuleContentSha256")
     if previous and expected_hash not in (None, approval_rules.sha256(previous)):
         raise AwsError("InvalidRuleContentSha256Exception", "The content has changed since you read it; read it again")
-    code, label = f"Invalid{subject.title().replace(' ', '')}ContentException", f"The JSON in the {subject}"
+    code = f"Invalid{subject.title().replace(' ', '')}ContentException"
+    label = f"The JSON in the {subject}"
     if not (length := len(request.parameters[member])):
         raise AwsError(
             code, f"Content for an {subject} is required, but the content of the {subject} was either empty or null."
@@ -89,12 +90,15 @@ async def _load_revision(request: CodeCommitRequest, *, may_be_old: bool = False
                 f"The source of pull request {pull.id} is at {pull.source_commit}, which is another revision; review "
                 "it, and take the revisionId from GetPullRequest",
             )
-        pull.approvers, pull.overrider = [], None  # an old revision has no approvals any more
+        pull.approvers = []  # an old revision has no approvals any more
+        pull.overrider = None
     return pull
 
 
 async def _update_approval(request: CodeCommitRequest) -> Result:
-    pull, actor, state = await _load_revision(request), get_actor(request), request.parameters["approvalState"]
+    pull = await _load_revision(request)
+    actor = get_actor(request)
+    state = request.parameters["approvalState"]
     require_open(pull)
     if actor.session_id == pull.author.session_id:
         raise AwsError(
@@ -118,7 +122,9 @@ async def _get_approvals(request: CodeCommitRequest) -> Result:
 
 
 async def _override(request: CodeCommitRequest) -> Result:
-    pull, actor, status = await _load_revision(request), get_actor(request), request.parameters["overrideStatus"]
+    pull = await _load_revision(request)
+    actor = get_actor(request)
+    status = request.parameters["overrideStatus"]
     require_open(pull)
     if (status == "OVERRIDE") == (pull.overrider is not None):
         raise AwsError("OverrideAlreadySetException", f"The override status is {status} already")
@@ -393,7 +399,9 @@ async def _associate_batch(request: CodeCommitRequest) -> Result:
         )
     for name in names:
         await request.authorize_repository(name)
-    template, changes, errors = _require_template(request), {}, []
+    template = _require_template(request)
+    changes = {}
+    errors = []
     for name in names:
         try:
             changes[name] = _build_association_change(request, await request.require_repository(name), template)

@@ -34,10 +34,8 @@ async def list_names(request: CodeCommitRequest, repository: Repository) -> list
 
 async def _create(request: CodeCommitRequest) -> Result:
     ref = parse_branch_ref(request.parameters["branchName"])
-    commit_id, repository = (
-        parse_object_id(request.parameters["commitId"], "InvalidCommitIdException"),
-        await request.require_repository(ref=ref),
-    )
+    commit_id = parse_object_id(request.parameters["commitId"], "InvalidCommitIdException")
+    repository = await request.require_repository(ref=ref)
     commit = await request.with_objects(repository, lambda objects: resolve_commit(objects, commit_id))
     exists_error = AwsError(
         "BranchNameExistsException",

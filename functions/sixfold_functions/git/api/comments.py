@@ -72,7 +72,8 @@ def _parse_content(request: CodeCommitRequest) -> str:
 
 
 def _format_comment(request: CodeCommitRequest, comment: Comment) -> Result:
-    reactions, caller = comment.reactions, get_actor(request).session_id
+    reactions = comment.reactions
+    caller = get_actor(request).session_id
     return {
         **msgspec.to_builtins(comment),
         "callerReactions": [_EMOJIS[code] for code, _, user_id in reactions if user_id == caller],
@@ -100,7 +101,8 @@ async def _add(
     request: CodeCommitRequest, repository: Repository, thread: Thread, parent: Comment | None = None
 ) -> Comment:
     """Stores the request's comment in `thread` and returns the comment. A retried request does not store it twice."""
-    others, content = _find_comments(request, repository, thread.subject), _parse_content(request)
+    others = _find_comments(request, repository, thread.subject)
+    content = _parse_content(request)
     duplicate, attempt = find_idempotent_match(request, others)
     if duplicate is not None:
         return duplicate
@@ -198,7 +200,8 @@ async def _reply(request: CodeCommitRequest) -> Result:
 
 
 async def _list(request: CodeCommitRequest) -> Result:
-    repository, parameters = await _load_repository(request), request.parameters
+    repository = await _load_repository(request)
+    parameters = request.parameters
     before, after = await request.with_objects(repository, lambda objects: _load_commits(request, objects))
     subject = parameters.get("pullRequestId") or (after.oid if after else "")
     comments_by_thread: dict[str, list[Comment]] = collections.defaultdict(list)
@@ -277,7 +280,9 @@ def _format_reaction(code: str) -> dict[str, str]:
 
 
 async def _put_reaction(request: CodeCommitRequest) -> Result:
-    comment, caller, value = await _find_undeleted(request), get_actor(request), request.parameters["reactionValue"]
+    comment = await _find_undeleted(request)
+    caller = get_actor(request)
+    value = request.parameters["reactionValue"]
     if value.strip(": ").lower() in ("", "none"):
         reactions = [reaction for reaction in comment.reactions if reaction.user_id != caller.session_id]
     else:
@@ -301,7 +306,8 @@ async def _put_reaction(request: CodeCommitRequest) -> Result:
 
 
 async def _get_reactions(request: CodeCommitRequest) -> Result:
-    comment, user_arn = await _find_undeleted(request), parse_arn_filter(request, "reactionUserArn")
+    comment = await _find_undeleted(request)
+    user_arn = parse_arn_filter(request, "reactionUserArn")
     users = collections.defaultdict(list)
     for code, arn, _ in comment.reactions:
         if user_arn in (None, arn):

@@ -27,7 +27,8 @@ COMMITS_MAX = 100
 """Maximum number of commits in one response."""
 HISTORY_MAX = 100_000
 """Maximum number of versions of a file that a caller can list, over all pages."""
-DIFFERENCES_MAX, HUNKS_MAX = 1000, 1000
+DIFFERENCES_MAX = 1000
+HUNKS_MAX = 1000
 """Maximum size of a page."""
 CONTEXT_LINES_MAX = 20
 _DIRECTORY_LISTS = {DIRECTORY: "subFolders", SYMLINK: "symbolicLinks", SUBMODULE: "subModules"}
@@ -69,7 +70,9 @@ def _get_commit(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
 
 
 def _batch_get_commits(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
-    commit_ids, commits, errors = request.parameters["commitIds"], [], []
+    commit_ids = request.parameters["commitIds"]
+    commits = []
+    errors = []
     if not commit_ids:
         raise AwsError("CommitIdsListRequiredException", "commitIds is empty; expected at least one id")
     if len(commit_ids) > COMMITS_MAX:
@@ -96,7 +99,8 @@ def _list_file_history(request: CodeCommitRequest, objects: ObjectDatabase) -> R
 
     The page token contains the start commit, so new commits on a branch do not shift later pages.
     """
-    size, path = request.parse_page_size("maxResults", COMMITS_MAX), parse_path(request.parameters["filePath"])
+    size = request.parse_page_size("maxResults", COMMITS_MAX)
+    path = parse_path(request.parameters["filePath"])
     start, _, skipped = request.parameters.get("nextToken", "").partition("+")
     first = objects.commit(start) if request.parameters.get("nextToken") else _resolve_specifier(request, objects)
     skipped = skipped if start else "0"
@@ -106,7 +110,8 @@ def _list_file_history(request: CodeCommitRequest, objects: ObjectDatabase) -> R
             f"The nextToken is not valid; pass that of the previous page, or use a clone for over {HISTORY_MAX} versions",
         )
     end = int(skipped) + size
-    history, versions = list(object_database.list_file_history(objects, first.oid, path, end + 1).items()), []
+    history = list(object_database.list_file_history(objects, first.oid, path, end + 1).items())
+    versions = []
     for oid, children in history[int(skipped) : end]:
         commit = _require_commit(objects, oid)
         entry = objects.entry(commit.tree, path)
@@ -138,7 +143,8 @@ def _get_blob(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
 
 
 def _get_file(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
-    path, commit = parse_path(request.parameters["filePath"]), _resolve_specifier(request, objects)
+    path = parse_path(request.parameters["filePath"])
+    commit = _resolve_specifier(request, objects)
     entry = objects.entry(commit.tree, path)
     if entry is None or entry.mode not in MODE_NAMES:
         raise AwsError("FileDoesNotExistException", f"Could not find path {path}")
@@ -154,7 +160,8 @@ def _get_file(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
 
 
 def _get_directory(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
-    path, commit = parse_path(request.parameters["folderPath"], may_be_root=True), _resolve_specifier(request, objects)
+    path = parse_path(request.parameters["folderPath"], may_be_root=True)
+    commit = _resolve_specifier(request, objects)
     directory = objects.entry(commit.tree, path)
     if directory is None or directory.mode != DIRECTORY:
         raise AwsError("FolderDoesNotExistException", f"Could not find path {path}")
@@ -173,10 +180,12 @@ def _get_directory(request: CodeCommitRequest, objects: ObjectDatabase) -> Resul
 
 
 def _get_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Result:
-    parameters, size = request.parameters, request.parse_page_size("MaxResults", DIFFERENCES_MAX)
+    parameters = request.parameters
+    size = request.parse_page_size("MaxResults", DIFFERENCES_MAX)
     after_path = parse_path(parameters.get("afterPath", parameters.get("beforePath", "")), may_be_root=True)
     before_path = parse_path(parameters.get("beforePath", after_path), may_be_root=True)
-    after, before = objects.entry(resolve_commit(objects, parameters["afterCommitSpecifier"]).tree, after_path), None
+    after = objects.entry(resolve_commit(objects, parameters["afterCommitSpecifier"]).tree, after_path)
+    before = None
     if parameters.get("beforeCommitSpecifier"):
         before = objects.entry(resolve_commit(objects, parameters["beforeCommitSpecifier"]).tree, before_path)
     if before is None and after is None:
@@ -221,7 +230,9 @@ def _get_blob_differences(request: CodeCommitRequest, objects: ObjectDatabase) -
 
 
 def _format_hunk(hunk: object_database.Hunk) -> Result:
-    before, after, changes = iter(hunk.before), iter(hunk.after), []
+    before = iter(hunk.before)
+    after = iter(hunk.after)
+    changes = []
     for line in hunk.lines:
         kind = {b"+": "ADD", b"-": "DELETE"}.get(line[:1], "CONTEXT")
         numbers = {
@@ -258,7 +269,9 @@ FILE_BYTES_MAX = 6 << 20
 """Maximum size of a file that the API reads or writes, as at AWS."""
 FILES_MAX = 100
 """Maximum number of files that one call changes, as at AWS."""
-NAME_CHARS_MAX, EMAIL_CHARS_MAX, MESSAGE_CHARS_MAX = 100, 256, 65_536
+NAME_CHARS_MAX = 100
+EMAIL_CHARS_MAX = 256
+MESSAGE_CHARS_MAX = 65_536
 NO_REPLY_DOMAIN = "noreply.invalid"
 """The domain of derived addresses. It never exists (RFC 2606)."""
 _NOT_IN_HEADERS = re.compile(r"[<>\x00-\x1f]")
@@ -280,8 +293,10 @@ class Authorship(NamedTuple):
 
 def parse_authorship(request: CodeCommitRequest, default_message: str) -> Authorship:
     """Returns the commit author and message from an API request. The default author is the caller. Raises AwsError."""
-    parameters, principal = request.parameters, request.call.principal
-    name, email = parameters.get("authorName") or parameters.get("name", ""), parameters.get("email", "")
+    parameters = request.parameters
+    principal = request.call.principal
+    name = parameters.get("authorName") or parameters.get("name", "")
+    email = parameters.get("email", "")
     message = parameters.get("commitMessage", default_message)
     if len(name) > NAME_CHARS_MAX:
         raise AwsError("NameLengthExceededException", f"The name has {len(name)} characters; use {NAME_CHARS_MAX}")

@@ -36,10 +36,8 @@ def _make_commit_operation(edit: Edit, default_message: str) -> Handler:
     async def run_operation(request: CodeCommitRequest) -> Result:
         ref = parse_branch_ref(request.parameters["branchName"])
         repository = await request.require_repository(ref=ref)
-        authorship, parent = (
-            commits.parse_authorship(request, default_message),
-            request.parameters.get("parentCommitId", ""),
-        )
+        authorship = commits.parse_authorship(request, default_message)
+        parent = request.parameters.get("parentCommitId", "")
         parent = parent and parse_object_id(parent, "InvalidParentCommitIdException")
         is_first = not repository.read_tip(ref) and not await branches.list_names(request, repository)
         tip = "" if is_first else branches.require_tip(repository, ref)
@@ -171,7 +169,8 @@ def _plan_changes(
         planned[path] = entry
 
     for put in puts:
-        path, source = parse_path(put["filePath"]), put.get("sourceFile")
+        path = parse_path(put["filePath"])
+        source = put.get("sourceFile")
         if source is None and "fileContent" not in put:
             raise AwsError("SourceFileOrContentRequiredException", f"{path} needs a fileContent or a sourceFile")
         if source is None:

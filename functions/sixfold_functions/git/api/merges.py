@@ -27,9 +27,12 @@ from sixfold_functions.git.object_database import Commit, ObjectDatabase, Person
 from sixfold_functions.git.storage.object_reader import OID
 from sixfold_functions.shared.aws.operation import Access, Operation, Result
 
-FAST_FORWARD, SQUASH, THREE_WAY = "FAST_FORWARD_MERGE", "SQUASH_MERGE", "THREE_WAY_MERGE"
+FAST_FORWARD = "FAST_FORWARD_MERGE"
+SQUASH = "SQUASH_MERGE"
+THREE_WAY = "THREE_WAY_MERGE"
 UNREFERENCED_MAX = 20
-HUNKS_MAX, CONFLICT_FILES_MAX = 10, 100
+HUNKS_MAX = 10
+CONFLICT_FILES_MAX = 100
 """Maximum number in one response."""
 _ACCEPTED = {"ACCEPT_SOURCE": "source", "ACCEPT_DESTINATION": "destination"}
 _OBJECT_TYPES = {
@@ -72,7 +75,8 @@ async def create_merge_commit(
 
     def write_merge(objects: ObjectDatabase) -> MergeResult:
         if option == FAST_FORWARD:
-            ours, theirs = resolve_commit(objects, destination), resolve_commit(objects, source)
+            ours = resolve_commit(objects, destination)
+            theirs = resolve_commit(objects, source)
             base = merge.find_base(objects, ours.oid, theirs.oid)
             if base not in (ours.oid, theirs.oid):
                 raise _manual_merge_error()
@@ -80,7 +84,8 @@ async def create_merge_commit(
             return MergeResult(tip.oid, tip.tree, base, ours.oid, theirs.oid)
         result = _merge(request, objects, destination, source)
         _resolve(request, objects, result)
-        ours, theirs = result.destination, result.source
+        ours = result.destination
+        theirs = result.source
         if result.base == theirs.oid:
             return MergeResult(ours.oid, ours.tree, result.base, ours.oid, theirs.oid)
         tree = result.tree.write()
@@ -98,7 +103,8 @@ def _credit_authors(
     request: CodeCommitRequest, authorship: commits.Authorship, squashed: list[Commit], proposer: str
 ) -> commits.Authorship:
     """Takes the author and the messages of a squash merge from its commits, unless the request has its own."""
-    author, message = authorship.author, authorship.message
+    author = authorship.author
+    message = authorship.message
     is_named = request.parameters.get("authorName") or request.parameters.get("email")
     if not is_named and (original := squash.choose_author(squashed, proposer)):
         author = Person(original.name, original.email or commits.derive_email(original.name), author.date)
@@ -132,10 +138,8 @@ def _resolve(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge)
 
     The request's field `conflictResolution` is applied first. Its resolution strategy decides the other conflicts.
     """
-    resolution, keep_directory = (
-        request.parameters.get("conflictResolution", {}),
-        request.parameters.get("keepEmptyFolders", False),
-    )
+    resolution = request.parameters.get("conflictResolution", {})
+    keep_directory = request.parameters.get("keepEmptyFolders", False)
     replaced, deleted, modes = (
         [(parse_path(file_resolution["filePath"]), file_resolution) for file_resolution in resolution.get(member, ())]
         for member in ("replaceContents", "deleteFiles", "setFileModes")
@@ -167,7 +171,8 @@ def _resolve(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge)
 def _build_replacement(
     objects: ObjectDatabase, result: Merge, path: str, replacement: Mapping[str, Any]
 ) -> TreeEntry | None:
-    kind, mode = replacement["replacementType"], commits.MODES.get(replacement.get("fileMode", ""))
+    kind = replacement["replacementType"]
+    mode = commits.MODES.get(replacement.get("fileMode", ""))
     if kind == "USE_NEW_CONTENT":
         if "content" not in replacement:
             raise AwsError("ReplacementContentRequiredException", f"USE_NEW_CONTENT for {path} needs content")
@@ -249,7 +254,8 @@ def _list_unreferenced(git_catalog: catalog.Catalog, repository: Repository) -> 
 
 
 async def _create_unreferenced(request: CodeCommitRequest) -> Result:
-    repository, option = await request.require_repository(), request.parameters["mergeOption"]
+    repository = await request.require_repository()
+    option = request.parameters["mergeOption"]
     if option == FAST_FORWARD:
         raise AwsError("InvalidMergeOptionException", f"{option} makes no commit; expected {SQUASH} or {THREE_WAY}")
     if repository.settings.archived:
@@ -348,7 +354,9 @@ def _describe(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge
 
 def _batch_describe(request: CodeCommitRequest, objects: ObjectDatabase, result: Merge) -> Result:
     size = request.parse_page_size("maxMergeHunks", HUNKS_MAX, "InvalidMaxMergeHunksException")
-    paths, files, errors = request.parameters.get("filePaths", ()), {}, []
+    paths = request.parameters.get("filePaths", ())
+    files = {}
+    errors = []
     if len(paths) > CONFLICT_FILES_MAX:
         raise AwsError("MaximumItemsToCompareExceededException", f"The limit is {CONFLICT_FILES_MAX} filePaths")
     for path in paths:
@@ -357,7 +365,8 @@ def _batch_describe(request: CodeCommitRequest, objects: ObjectDatabase, result:
         except AwsError as error:
             errors.append({"filePath": path, "exceptionName": error.code, "message": error.message})
     page = _paginate_conflicts(request, files if paths else result.conflicts)
-    descriptions, remaining_bytes = [], object_database.OUTPUT_BYTES_MAX
+    descriptions = []
+    remaining_bytes = object_database.OUTPUT_BYTES_MAX
     for file in page["conflicts"]:
         hunks = result.compute_hunks(file)
         remaining_bytes -= sum(len(content) for hunk in hunks[:size] for _, content in hunk.sides.values())
@@ -383,7 +392,9 @@ def _build_conflict_metadata(objects: ObjectDatabase, result: Merge, file: Confl
     blobs = {side: entry for side, entry in present.items() if entry.mode in commits.MODE_NAMES}
     contents = {side: objects.read_blob(entry.oid, merge.TEXT_BYTES_MAX) or b"" for side, entry in blobs.items()}
     types = {side: _OBJECT_TYPES.get(entry.mode, "FILE") for side, entry in present.items()}
-    is_conflict, source, destination = file.path in result.conflicts, file.source, file.destination
+    is_conflict = file.path in result.conflicts
+    source = file.source
+    destination = file.destination
     is_type_conflict = bool(source and destination) and types["source"] != types["destination"]
     is_content_conflict = (
         is_conflict and not is_type_conflict and (source and source.oid) != (destination and destination.oid)

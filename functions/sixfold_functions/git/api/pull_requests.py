@@ -199,7 +199,8 @@ def _format_pull(pull: PullRequest) -> Result:
 
 
 async def _create(request: CodeCommitRequest) -> Result:
-    parameters, targets = request.parameters, request.parameters["targets"]
+    parameters = request.parameters
+    targets = request.parameters["targets"]
     if not targets:
         raise AwsError("TargetsRequiredException", "targets is empty; expected one with the repository and the source")
     if len(targets) > 1:
@@ -320,7 +321,8 @@ def parse_page_size(request: CodeCommitRequest, default: int = 1000, limit: int 
 
 
 async def _list(request: CodeCommitRequest) -> Result:
-    repository, author = await request.require_repository(), parse_arn_filter(request, "authorArn")
+    repository = await request.require_repository()
+    author = parse_arn_filter(request, "authorArn")
     status = request.parameters.get("pullRequestStatus")
     newest_first = (
         (f"{10**18 - int(entry.id):019}", entry.id)
@@ -332,7 +334,8 @@ async def _list(request: CodeCommitRequest) -> Result:
 
 async def _describe_events(request: CodeCommitRequest) -> Result:
     _, pull = await load_current(request)
-    actor, kind = parse_arn_filter(request, "actorArn"), request.parameters.get("pullRequestEventType")
+    actor = parse_arn_filter(request, "actorArn")
+    kind = request.parameters.get("pullRequestEventType")
     events = (
         (f"{event.number:012}", msgspec.to_builtins(event) | event.metadata)
         for event in pull_requests.list_events(request.catalog, pull)
@@ -373,7 +376,8 @@ def _make_merge_operation(option: str) -> Handler:
         if pull.merged is None:  # a repeated call only returns the earlier merge
             await _require_mergeable(request, repository, pull)
             # Merge the commits that were checked, not the branches. `move` fails if the destination has moved.
-            old, message = pull.destination_commit, f"{pull.title} (#{pull.id})"
+            old = pull.destination_commit
+            message = f"{pull.title} (#{pull.id})"
             proposer = re.split("[:/]", pull.author.principal)[-1]
             new = (
                 await merges.create_merge_commit(

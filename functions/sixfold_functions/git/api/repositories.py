@@ -52,7 +52,8 @@ def _read_dates(repository: Repository) -> tuple[float, float]:
 
 
 def _format_metadata(request: CodeCommitRequest, repository: Repository) -> Result:
-    name, (created_s, changed_s) = repository.name, _read_dates(repository)
+    name = repository.name
+    (created_s, changed_s) = _read_dates(repository)
     ssh = ssh_access.read_announcement(request.process.data_dir)
     return {
         "accountId": account.ACCOUNT,
@@ -88,7 +89,8 @@ def _check_new_name(request: CodeCommitRequest, name: str) -> None:
 
 
 async def _create(request: CodeCommitRequest) -> Result:
-    name, tags = request.parameters["repositoryName"], _add_request_tags(request, {})
+    name = request.parameters["repositoryName"]
+    tags = _add_request_tags(request, {})
     await request.authorize(access.arn(name))
     if tags:  # tags can give access, so they need a permission of their own
         await request.authorize(access.arn(name), action="codecommit:TagResource")
@@ -141,10 +143,8 @@ async def _batch_get(request: CodeCommitRequest) -> Result:
 
 async def _list(request: CodeCommitRequest) -> Result:
     await request.authorize("*")
-    by_date, is_descending = (
-        request.parameters.get("sortBy") == "lastModifiedDate",
-        request.parameters.get("order") == "descending",
-    )
+    by_date = request.parameters.get("sortBy") == "lastModifiedDate"
+    is_descending = request.parameters.get("order") == "descending"
 
     def build_entry(repository: Repository) -> tuple[str, Result]:
         key = f"{_read_dates(repository)[1] if by_date else 0:020.3f}{repository.name:100}"
@@ -171,7 +171,8 @@ async def _set_key(request: CodeCommitRequest) -> Result:
 
 
 async def _rename(request: CodeCommitRequest) -> Result:
-    repository, name = await request.require_repository(request.parameters["oldName"]), request.parameters["newName"]
+    repository = await request.require_repository(request.parameters["oldName"])
+    name = request.parameters["newName"]
     # Policies name repositories, so a new name changes who may use this one.
     await request.authorize(access.arn(name), tags=repository.settings.tags)
     if name == repository.name:
@@ -257,7 +258,9 @@ async def _list_tags(request: CodeCommitRequest) -> Result:
 
 # Triggers. The caller needs the permission to use each destination.
 
-TRIGGERS_MAX, BRANCHES_MAX, CUSTOM_DATA_CHARS_MAX = 10, 10, 1000
+TRIGGERS_MAX = 10
+BRANCHES_MAX = 10
+CUSTOM_DATA_CHARS_MAX = 1000
 """AWS's quotas."""
 _TRIGGER_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,100}")
 _INVALID_DESTINATION = "InvalidRepositoryTriggerDestinationArnException"
@@ -315,7 +318,8 @@ def _format_destinations(requested_triggers: Sequence[Trigger]) -> dict[str, str
 
 
 async def _put_triggers(request: CodeCommitRequest) -> Result:
-    repository, configuration_id = await request.require_repository(), request.call.request_id
+    repository = await request.require_repository()
+    configuration_id = request.call.request_id
     requested_triggers = await _validate_triggers(request)
     await request.record(details=_format_destinations(requested_triggers))
     settings = replace(repository.settings, triggers=requested_triggers, configuration_id=configuration_id)
@@ -333,9 +337,12 @@ async def _get_triggers(request: CodeCommitRequest) -> Result:
 
 
 async def _test_triggers(request: CodeCommitRequest) -> Result:
-    repository, requested_triggers = await request.require_repository(), await _validate_triggers(request)
+    repository = await request.require_repository()
+    requested_triggers = await _validate_triggers(request)
     await request.record(details=_format_destinations(requested_triggers))
-    bus, call, failures = request.process.require_bus(), request.call, {}
+    bus = request.process.require_bus()
+    call = request.call
+    failures = {}
     for trigger in requested_triggers:
         branch = next(iter(trigger.branches), request.repositories.read_default_branch(repository.name))
         push = GitPushed(

@@ -111,7 +111,8 @@ def list_(ctx: typer.Context) -> Result:
 
     Example:  sixfold git list
     """
-    repositories, data_dir = _open_repositories(ctx), base.get_settings(ctx).data_dir
+    repositories = _open_repositories(ctx)
+    data_dir = base.get_settings(ctx).data_dir
     rows: list[dict[str, Any]] = [
         {
             "name": name,
@@ -222,7 +223,8 @@ def login(
             raise errors.UsageError(
                 "no access key found; set --access-key, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )
-        access_key, secret = aws_credentials.access_key, f"{aws_credentials.secret_key}\n{aws_credentials.token or ''}"
+        access_key = aws_credentials.access_key
+        secret = f"{aws_credentials.secret_key}\n{aws_credentials.token or ''}"
     else:
         secret = typer.prompt("Secret access key", hide_input=True, err=True)
     directory = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "sixfold" / "git"

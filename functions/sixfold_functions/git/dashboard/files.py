@@ -40,7 +40,8 @@ HISTORY_S_MAX = 2.0
 """Time for finding the last commits of a directory. Entries whose commit is too far back are shown without one."""
 WALKS_MAX = 2
 """Maximum number of such searches in one gateway at a time. Each uses a thread."""
-IMAGES_MAX, IMAGE_BYTES_MAX = 20, 4 << 20
+IMAGES_MAX = 20
+IMAGE_BYTES_MAX = 4 << 20
 """Maximum number and total size of the images in a document. Further ones are links."""
 SUBJECT_CHARS_MAX = 200
 _KINDS = {"subFolders": "directory", "subModules": "submodule", "files": "file", "symbolicLinks": "symlink"}
@@ -107,7 +108,8 @@ class FilesPage:
     async def _render_listing(self, listing: Mapping[str, Any]) -> list[Block]:
         all_entries = [(kind, entry) for member, kind in _KINDS.items() for entry in listing[member]]
         shown = all_entries[:ENTRIES_MAX]
-        head, commits = None, dict[str, Commit]()
+        head = None
+        commits = dict[str, Commit]()
         if await repository.is_allowed(self._view, "GitPull", self._name):
             names = {entry["relativePath"] for _, entry in shown}
             head, commits = await self._find_last_commits(listing["folderPath"], names)
@@ -172,7 +174,8 @@ class FilesPage:
         return [Note(f"{name} is a binary file of {len(content):,} bytes.", "busy")]
 
     async def _render_text(self, path: str, content: bytes) -> list[Block]:
-        name, text = posixpath.basename(path), content.decode("utf-8-sig", errors="replace").replace("\r\n", "\n")
+        name = posixpath.basename(path)
+        text = content.decode("utf-8-sig", errors="replace").replace("\r\n", "\n")
         notes: list[Block] = []
         if len(text) > TEXT_CHARS_MAX:
             notes.append(Note(f"Only the first {TEXT_CHARS_MAX:,} characters of {name} are shown.", "warning"))
@@ -193,7 +196,8 @@ class FilesPage:
         return [*notes, msgspec.structs.replace(block, title=name, details=details)]
 
     async def _read_images(self, document: Document) -> dict[str, bytes]:
-        images, size_bytes = {}, 0
+        images = {}
+        size_bytes = 0
         for path in list(dict.fromkeys(_list_image_paths(document.children)))[:IMAGES_MAX]:
             with contextlib.suppress(AwsError):  # the image stays a link, whose page says what is wrong
                 content = (await self._read("GetFile", filePath=path))["fileContent"]

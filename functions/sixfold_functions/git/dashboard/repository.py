@@ -15,7 +15,8 @@ from sixfold_functions.iam import client as iam
 
 REFS_MAX = 1000
 """Maximum number of branches in the menu, and of tags."""
-HEADS, TAGS = "refs/heads/", "refs/tags/"
+HEADS = "refs/heads/"
+TAGS = "refs/tags/"
 
 
 async def get_tags(view: View, name: str) -> dict[str, str]:
@@ -45,7 +46,8 @@ def get_revision(view: View, metadata: Mapping[str, Any]) -> str:
 
 async def render_toolbar(view: View, metadata: Mapping[str, Any], path: Sequence[Cell] = ()) -> Toolbar:
     """Returns the bar above files and commits. Its menu leads to the same page at another branch or tag."""
-    name, revision = metadata["repositoryName"], get_revision(view, metadata)
+    name = metadata["repositoryName"]
+    revision = get_revision(view, metadata)
     place = {parameter: view.query.get(parameter, "") for parameter in ("tab", "directory", "file")}
     groups = {}
     for title, prefix, names in (
@@ -89,7 +91,8 @@ def _list_clone_urls(metadata: Mapping[str, Any]) -> dict[str, Copy]:
 
 def render_empty(view: View, metadata: Mapping[str, Any]) -> list[Block]:
     """Returns the page of a repository without branches."""
-    name, urls = metadata["repositoryName"], _list_clone_urls(metadata)
+    name = metadata["repositoryName"]
+    urls = _list_clone_urls(metadata)
     url = next(iter(urls.values())).text
     login = f"sixfold git login {url.removesuffix(f'/git/{name}')} --access-key ACCESS_KEY_ID"
     push = "git push sixfold HEAD:main"

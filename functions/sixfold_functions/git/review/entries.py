@@ -202,12 +202,15 @@ class PullRequest(msgspec.Struct, kw_only=True, rename="camel", dict=True):
 
     def close(self, actor: Actor, now_s: float) -> None:
         """Closes the pull request without a merge."""
-        self.closed_by, self.merging = actor, None
+        self.closed_by = actor
+        self.merging = None
         self.add_event("STATUS_CHANGED", "pullRequestStatusChanged", actor, now_s, pullRequestStatus="CLOSED")
 
     def close_as_merged(self, merged: PullRequestMerge, now_s: float) -> None:
         """Closes the pull request as merged. The destination branch must already contain the merge."""
-        self.closed_by, self.merging, self.merged = merged.by, None, merged
+        self.closed_by = merged.by
+        self.merging = None
+        self.merged = merged
         self.add_event(
             *("MERGE_STATE_CHANGED", "pullRequestMergedStateChanged", merged.by, now_s),
             repositoryName=self.repository,

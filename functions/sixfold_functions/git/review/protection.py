@@ -17,7 +17,8 @@ from sixfold_functions.iam import client as iam
 RefChange = Literal["create", "update", "delete", "force", "merge"]
 """How a ref changes. `merge` is only for a pull request that meets its requirements, not for a merge of branches."""
 
-BYPASS, PROTECT = "sixfold:GitBypassProtection", "sixfold:GitProtect"
+BYPASS = "sixfold:GitBypassProtection"
+PROTECT = "sixfold:GitProtect"
 HIDDEN_REFS = reflog.SERVER_REFS
 """Prefix of the refs that keep commits of pull requests and comments from `git gc`. No client may change them."""
 PROTECTIONS_MAX = 50

@@ -88,10 +88,14 @@ async def follow(repositories: client.GitRepositories, pull: PullRequest, now_s:
         pull.close(Actor(""), now_s)
         return
     before = pull.source_commit
-    pull.source_commit, pull.destination_commit, pull.merge_base = source, destination, base
+    pull.source_commit = source
+    pull.destination_commit = destination
+    pull.merge_base = base
     if source != before:
         pull.pusher = find_last_pusher(repositories, pull.repository, pull.source_ref, source)
-        pull.approvers, pull.overrider, pull.merging = [], None, None
+        pull.approvers = []
+        pull.overrider = None
+        pull.merging = None
         pull.add_event(
             *("SOURCE_REFERENCE_UPDATED", "pullRequestSourceReferenceUpdated", pull.pusher, now_s),
             repositoryName=pull.repository,

@@ -92,7 +92,8 @@ class _ReviewCall:
 
     async def load_pull_request(self, action: str) -> tuple[catalog.Catalog, PullRequest]:
         """Checks a permission, and returns the current state of the pull request that the request's URL names."""
-        repository_id, number = await self.authorize(action), self.request.path_params["number"]
+        repository_id = await self.authorize(action)
+        number = self.request.path_params["number"]
         git_catalog = await catalog.STORE.read(self.process)
         entry = git_catalog[PULL_REQUESTS].get(number)
         if entry is None or entry.repository_id != repository_id:

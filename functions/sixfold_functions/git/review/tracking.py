@@ -47,11 +47,14 @@ def derive_events(event: GitCatalogChanged) -> list[PullRequestChanged]:
     pull = msgspec.json.decode(event.document, type=PullRequest)
     before = msgspec.json.decode(event.previous, type=PullRequest) if event.previous else None
     if before is None:
-        change, actor = "OPEN", pull.author
+        change = "OPEN"
+        actor = pull.author
     elif before.is_open and pull.closed_by is not None:
-        change, actor = "CLOSED", pull.closed_by
+        change = "CLOSED"
+        actor = pull.closed_by
     elif before.source_commit != pull.source_commit:
-        change, actor = "UPDATED", pull.pusher
+        change = "UPDATED"
+        actor = pull.pusher
     else:
         return []
     return [

@@ -266,7 +266,8 @@ class GitProcess:
 
 async def wait_until_ready(descriptor: int, *, writing: bool) -> None:
     """Waits until a pipe can be written or read."""
-    ready, loop = asyncio.Event(), asyncio.get_running_loop()
+    ready = asyncio.Event()
+    loop = asyncio.get_running_loop()
     (loop.add_writer if writing else loop.add_reader)(descriptor, ready.set)
     try:
         await ready.wait()
@@ -295,19 +296,22 @@ async def git_bytes(
     output is larger than `bytes_max`.
     """
     version()
-    command_line, output = " ".join(arguments), bytearray()
+    command_line = " ".join(arguments)
+    output = bytearray()
     environment = build_base_environment(**(extra or {}))
     async with GitProcess.start(arguments, environment, read_errors=True) as process:
         if background:
             process.lower_priority()
-        stdin_task, stderr_task = asyncio.create_task(_feed(process, stdin)), asyncio.create_task(_read_stderr(process))
+        stdin_task = asyncio.create_task(_feed(process, stdin))
+        stderr_task = asyncio.create_task(_read_stderr(process))
         try:
             async with asyncio.timeout(timeout_s):
                 while chunk := await process.read():
                     output += chunk
                     if bytes_max is not None and len(output) > bytes_max:
                         raise TooLargeError(f"git {command_line} printed more than {bytes_max} bytes; ask for less")
-                stderr, code = await stderr_task, await process.wait()
+                stderr = await stderr_task
+                code = await process.wait()
         except TimeoutError:
             raise GitCommandError(
                 f"git {command_line} took more than {timeout_s:.0f} s; check whether the disk is slow"

@@ -66,7 +66,8 @@ class LfsStore:
 
 
 async def _verify_chunks(oid: str, size_bytes: int, chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    hasher, received_bytes = hashlib.sha256(), 0
+    hasher = hashlib.sha256()
+    received_bytes = 0
     async for chunk in chunks:
         received_bytes += len(chunk)
         if received_bytes > size_bytes:

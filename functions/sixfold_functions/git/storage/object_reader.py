@@ -65,7 +65,8 @@ class ObjectReader:
         )
         if not head:
             raise exit_error
-        kind, size = head[1], int(head[2])
+        kind = head[1]
+        size = int(head[2])
         if size > bytes_max:
             raise TooLargeError(f"{kind.decode()} {oid.decode()[:12]} has {size} bytes; expected at most {bytes_max}")
         data = self._child.stdout.read(size + 1)

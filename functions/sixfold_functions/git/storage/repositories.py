@@ -197,7 +197,8 @@ class GitRepositories:
 
         Writers do not wait for each other, unless one is `exclusive`. Raises RepositoryBusyError.
         """
-        path, timeout_s = self.path(name), self.settings.wait_timeout_s
+        path = self.path(name)
+        timeout_s = self.settings.wait_timeout_s
         async with directory_lock.try_lock(path, exclusive=exclusive, timeout_s=timeout_s) as locked:
             if not locked:
                 self.path(name)
@@ -361,7 +362,8 @@ class GitRepositories:
         A commit id or a full ref is never looked up as a branch name, because any pusher could create such a branch.
         Raises AmbiguousRevisionError.
         """
-        text, oids = revision.encode(errors="surrogateescape"), {}
+        text = revision.encode(errors="surrogateescape")
+        oids = {}
         if OID.fullmatch(revision):
             return [ObjectID(text)]
         is_full = revision == "HEAD" or revision.startswith("refs/")
@@ -506,7 +508,8 @@ def _finish(partial: Path, target: Path, values: dict[str, str]) -> None:
 
 def _walk_newest_first(objects: ObjectReader, start: Commit) -> Iterator[Commit]:
     """Yields a commit and its ancestors. dulwich's own walker fails on an old commit whose date it cannot read."""
-    heap, visited_ids = [(0, 0, start)], {start.id}
+    heap = [(0, 0, start)]
+    visited_ids = {start.id}
     while heap:
         commit = heapq.heappop(heap)[2]
         yield commit

@@ -92,7 +92,8 @@ class _BlobCounts:
 def _scan_blobs(target: Path, oids: set[bytes]) -> dict[bytes, _BlobCounts]:
     """Reads blobs in parts, and returns their counts by id. Raises GitCommandError."""
     argv = ["git", "-C", str(target), "cat-file", "--batch"]
-    environment, counts_by_oid = command.build_base_environment(**_SAFE_ENVIRONMENT), {}
+    environment = command.build_base_environment(**_SAFE_ENVIRONMENT)
+    counts_by_oid = {}
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as child:
         assert child.stdin is not None
         assert child.stdout is not None
@@ -157,7 +158,8 @@ class Checkout:
         directories.
         """
         argv = ["git", "--no-replace-objects", f"--git-dir={repository}", "ls-tree", "-r", "-t", "--long", commit]
-        environment, contents = command.build_serving_environment(repository, self._settings), _Contents()
+        environment = command.build_serving_environment(repository, self._settings)
+        contents = _Contents()
         with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment) as child:
             assert child.stdout is not None
             try:

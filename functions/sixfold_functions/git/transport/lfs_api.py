@@ -54,7 +54,8 @@ class LfsApi:
 
     def routes(self, prefix: str) -> list[Route]:
         """Returns the routes. `prefix` is the URL path of a repository, with the placeholder `{repository}`."""
-        pull, push = access.declare(access.PULL), access.declare(access.PUSH)
+        pull = access.declare(access.PULL)
+        push = access.declare(access.PUSH)
         table = (
             ("objects/batch", ("POST",), self._handle_batch, BODY_BYTES_MAX, access.declare(access.PULL, access.PUSH)),
             ("objects/verify", ("POST",), self._verify, BODY_BYTES_MAX, push),
@@ -82,7 +83,8 @@ class LfsApi:
 
     async def _admit(self, request: Request, *, writes: bool) -> Path:
         """Checks the caller's permission, and returns the repository's directory. Audits the transfer of an object."""
-        call, name = open_call(self._service, request, writes=writes), get_repository_name(request)
+        call = open_call(self._service, request, writes=writes)
+        name = get_repository_name(request)
         path = await self._service.admit(call, name, writes=writes)
         if oid := request.path_params.get("oid"):
             await access.record(call, name, lfsObject=oid)
@@ -113,7 +115,8 @@ class LfsApi:
     async def _build_actions(
         self, path: Path, operation: str, pointer: Pointer, base: str, header: dict[str, str]
     ) -> dict[str, Any]:
-        size_bytes, bytes_max = await self._store.size(path, pointer.oid), self._settings.lfs_object_bytes_max
+        size_bytes = await self._store.size(path, pointer.oid)
+        bytes_max = self._settings.lfs_object_bytes_max
         if operation == "upload" or size_bytes != pointer.size:  # a client must be able to replace a damaged object
             size_bytes = await self._store.size(path, pointer.oid, verify=True)
         transfer = {"href": f"{base}/{pointer.oid}", "header": header}
@@ -150,7 +153,8 @@ class LfsApi:
 
     async def _upload(self, request: Request) -> Response:
         await self._admit(request, writes=True)
-        length, bytes_max = request.headers.get("content-length", ""), self._settings.lfs_object_bytes_max
+        length = request.headers.get("content-length", "")
+        bytes_max = self._settings.lfs_object_bytes_max
         if not length.isdecimal():
             raise RequestError(411, "expected the size of the object in Content-Length")
         if int(length) > bytes_max:

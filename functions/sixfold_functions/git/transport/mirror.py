@@ -85,7 +85,9 @@ class Mirror:
         Branch and tag protections are not checked, because the remote has its own. After a crash, call it again with
         the same arguments to complete the update.
         """
-        process, repositories, name = self._process, self._repositories, self._name
+        process = self._process
+        repositories = self._repositories
+        name = self._name
         if (await catalog.STORE.read(process)).get_repository(repositories.get_id(name)).archived:
             return
         event_publisher = PushEventPublisher(repositories, process.require_bus(), process.clock)
@@ -93,10 +95,8 @@ class Mirror:
             repositories.lock_for_writing(name) as path,
             FileLock(path / "sixfold" / "mirror").hold(process.clock),
         ):
-            remote_refs, local_refs = (
-                await self._remote.list_refs(),
-                await asyncio.to_thread(repositories.list_refs, name),
-            )
+            remote_refs = await self._remote.list_refs()
+            local_refs = await asyncio.to_thread(repositories.list_refs, name)
             selected_refs = {
                 ref
                 for ref in (remote_refs.keys() | local_refs.keys() if refs is None else refs)

@@ -14,7 +14,9 @@ FLUSH = b"0000"
 _COMMAND = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) ([^\0\n]{1,4096})(?:\0([^\0]*))?")
 _SHALLOW = re.compile(rb"shallow [0-9a-f]{40}")
 _ZERO_ID = b"0" * 40
-DATA_BAND, PROGRESS_BAND, ERROR_BAND = 1, 2, 3
+DATA_BAND = 1
+PROGRESS_BAND = 2
+ERROR_BAND = 3
 _BAND_BYTES = 60_000
 RefChange = Literal["create", "update", "delete"]
 
@@ -44,7 +46,9 @@ class PacketParser:
 
     def feed(self, data: bytes) -> list[bytes]:
         """Returns the packets that are now complete, each with its length prefix."""
-        buffer, position, packets = self.rest + data, 0, []
+        buffer = self.rest + data
+        position = 0
+        packets = []
         while len(buffer) - position >= 4:
             try:
                 length = int(buffer[position : position + 4], 16)

@@ -285,13 +285,15 @@ class GitService:
 
     async def _push(self, exchange: Exchange) -> None:
         """Serves a push. The push continues if the client disconnects after it has sent the whole request."""
-        call, name = exchange.call, exchange.repository
+        call = exchange.call
+        name = exchange.repository
         if exchange.stateless:
             await access.require(call, access.PUSH, name)
         else:
             await exchange.write(await self.advertise_refs("git-receive-pack", call, name, exchange.protocol))
         commands = pkt_line.PushCommands(self.settings.commands_bytes_max)
-        chunks, head = aiter(exchange.request), list[bytes]()
+        chunks = aiter(exchange.request)
+        head = list[bytes]()
         async for chunk in chunks:
             head.append(chunk)
             commands.feed(chunk)
@@ -326,7 +328,8 @@ class GitService:
         git_catalog = await catalog.STORE.read(self._process, age_s_max=float("inf"))
         find_protection = functools.partial(protection.find_for_ref, git_catalog, self.repositories.get_id(name))
         default = f"refs/heads/{self.repositories.read_default_branch(name)}"
-        reasons, may_force = {}, True
+        reasons = {}
+        may_force = True
         for ref, change in commands.changes:
             is_protected = f"{ref}/".startswith(protection.HIDDEN_REFS) or find_protection(ref) is not None
             reason = await self._get_denial_reason(call, name, ref, change)
@@ -366,7 +369,9 @@ class GitService:
         may_force: bool,
     ) -> None:
         """Passes a push to git. The client gets the result only after the push events are published."""
-        principal, name, refs = exchange.call.call.principal, exchange.repository, commands.refs
+        principal = exchange.call.call.principal
+        name = exchange.repository
+        refs = commands.refs
         pusher = f"{principal.kind}:{principal.name}" if principal is not None else ""
         if deleted := [ref for ref, change in commands.changes if change == "delete"]:
             await self._maintenance.event_publisher.prepare_deletion(name, deleted, pusher, commands.options)

@@ -42,7 +42,8 @@ def get_repository_name(request: Request) -> str:
 
 def open_call(service: GitService, request: Request, *, writes: bool) -> iam.ApiCall:
     """Returns the object that checks the permissions of an HTTP request to a repository, and audits it."""
-    operation, name = get_operation(writes=writes), get_repository_name(request)
+    operation = get_operation(writes=writes)
+    name = get_repository_name(request)
     call = iam.ApiCall.from_route(request, "codecommit", operation, repositoryName=name, protocol="HTTP")
     return service.open_call(call)
 
@@ -107,12 +108,15 @@ class _GitRpcResponse(Response):
         self._request = request
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        service, headers, name = self._service, self._request.headers, get_repository_name(self._request)
+        service = self._service
+        headers = self._request.headers
+        name = get_repository_name(self._request)
         response = StreamingResponse(send, f"application/x-{self._program}-result")
         try:
             if headers.get("content-type") != f"application/x-{self._program}-request":
                 raise RequestError(415, f"expected Content-Type application/x-{self._program}-request")
-            encoding, bytes_max = headers.get("content-encoding", ""), service.request_bytes_max(self._program)
+            encoding = headers.get("content-encoding", "")
+            bytes_max = service.request_bytes_max(self._program)
             body = RequestBody(receive, encoding, bytes_max, service.settings.idle_timeout_s)
             exchange = Exchange(
                 call=open_call(service, self._request, writes=self._program == "git-receive-pack"),

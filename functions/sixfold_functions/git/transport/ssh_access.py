@@ -79,11 +79,9 @@ class LfsTokens:
         """
         if not user.startswith(_USER) or not get_host_key_file(self._process.data_dir).exists():
             return None
-        key_id, token, path_match = (
-            user.removeprefix(_USER),
-            _TOKEN.fullmatch(password),
-            _LFS_PATH.fullmatch(scope["path"]),
-        )
+        key_id = user.removeprefix(_USER)
+        token = _TOKEN.fullmatch(password)
+        path_match = _LFS_PATH.fullmatch(scope["path"])
         if token is None or path_match is None or int(token[1]) < self._process.clock.now():
             return None
         if not hmac.compare_digest(self._sign_token(key_id, path_match[1], int(token[1])), password):

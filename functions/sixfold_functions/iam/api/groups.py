@@ -12,7 +12,8 @@ from sixfold_functions.iam.api import operation, users
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import format_group_arn
 
-GROUPS_MAX, GROUPS_OF_USER_MAX = 300, 10
+GROUPS_MAX = 300
+GROUPS_OF_USER_MAX = 10
 """AWS's quotas per account and per user."""
 
 
@@ -98,7 +99,8 @@ def delete(request: OperationRequest) -> OperationResult:
 
 def add_user(request: OperationRequest) -> OperationResult:
     """Handles AddUserToGroup. No effect if the user is already in the group."""
-    event, user = operation.get_group(request).event, operation.get_user(request)
+    event = operation.get_group(request).event
+    user = operation.get_user(request)
     if user.name in event.members:
         return OperationResult()
     operation.check_quota(len(request.directory.get_groups(user.name)) + 1, GROUPS_OF_USER_MAX, "GroupsPerUser")
@@ -107,7 +109,8 @@ def add_user(request: OperationRequest) -> OperationResult:
 
 def remove_user(request: OperationRequest) -> OperationResult:
     """Handles RemoveUserFromGroup."""
-    event, user = operation.get_group(request).event, operation.get_user(request)
+    event = operation.get_group(request).event
+    user = operation.get_user(request)
     if user.name not in event.members:
         raise operation.not_found_error(f"The user with name {user.name} in group {event.name}")
     return OperationResult(

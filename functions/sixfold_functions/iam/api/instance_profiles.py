@@ -18,7 +18,8 @@ from sixfold_functions.iam.api import operation, roles
 from sixfold_functions.iam.api.operation import Operation, OperationRequest, OperationResult
 from sixfold_functions.iam.directory import Role, format_profile_arn
 
-PROFILES_MAX, ROLES_MAX = 1000, 1
+PROFILES_MAX = 1000
+ROLES_MAX = 1
 """AWS's quotas per account and per profile."""
 PASSED_TO = "ec2.amazonaws.com"
 """Service name that must be trusted by roles for instances."""
@@ -76,7 +77,8 @@ def list_for_role(request: OperationRequest) -> OperationResult:
 
 def add_role(request: OperationRequest) -> OperationResult:
     """Handles AddRoleToInstanceProfile."""
-    event, role = _find(request), operation.get_role(request)
+    event = _find(request)
+    role = operation.get_role(request)
     _check_pass_role(request, role)
     if event.role:
         operation.check_quota(2, ROLES_MAX, "InstanceSessionsPerInstanceProfile")
@@ -85,7 +87,8 @@ def add_role(request: OperationRequest) -> OperationResult:
 
 def remove_role(request: OperationRequest) -> OperationResult:
     """Handles RemoveRoleFromInstanceProfile."""
-    event, name = _find(request), request.parameters["RoleName"]
+    event = _find(request)
+    name = request.parameters["RoleName"]
     if event.role != name:
         raise operation.not_found_error(f"Role {name} in Instance Profile {event.name}")
     return OperationResult(changes=[replace(event, role="")])

@@ -30,7 +30,8 @@ def resource(request: OperationRequest) -> str:
 
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreateOpenIDConnectProvider."""
-    url, thumbprints = request.parameters["Url"], _parse_thumbprints(request)
+    url = request.parameters["Url"]
+    thumbprints = _parse_thumbprints(request)
     if request.get("ContextProvider") or request.get("IdentityCenterInstanceArn"):
         raise AwsError("InvalidInput", "There is no IAM Identity Center; remove ContextProvider and its instance")
     audiences = list(dict.fromkeys(request.get("ClientIDList", ())))
@@ -82,13 +83,15 @@ def delete(request: OperationRequest) -> OperationResult:
 
 def add_client(request: OperationRequest) -> OperationResult:
     """Handles AddClientIDToOpenIDConnectProvider. No effect if the client id exists already."""
-    event, name = _find(request), request.parameters["ClientID"]
+    event = _find(request)
+    name = request.parameters["ClientID"]
     return _set_audiences(event, [*(audience for audience in event.audiences if audience != name), name])
 
 
 def remove_client(request: OperationRequest) -> OperationResult:
     """Handles RemoveClientIDFromOpenIDConnectProvider."""
-    event, name = _find(request), request.parameters["ClientID"]
+    event = _find(request)
+    name = request.parameters["ClientID"]
     return _set_audiences(event, [audience for audience in event.audiences if audience != name])
 
 

@@ -63,7 +63,8 @@ class _EntityKind:
         policies = self._get_policies(request) | {
             request.parameters["PolicyName"]: request.parameters["PolicyDocument"]
         }
-        size, size_max = sum(compute_policy_size(text) for text in policies.values()), SIZES_MAX[self._name]
+        size = sum(compute_policy_size(text) for text in policies.values())
+        size_max = SIZES_MAX[self._name]
         if size > size_max:
             name = self._find(request).name
             raise AwsError(
@@ -92,7 +93,8 @@ class _EntityKind:
 
     def delete(self, request: OperationRequest) -> OperationResult:
         """Handles DeleteUserPolicy, DeleteGroupPolicy, DeleteRolePolicy."""
-        policies, name = self._get_policies(request), request.parameters["PolicyName"]
+        policies = self._get_policies(request)
+        name = request.parameters["PolicyName"]
         if policies.pop(name, None) is None:
             raise self._no_policy_error(name)
         return OperationResult(changes=[self._with_policies(request, policies)])
@@ -102,7 +104,8 @@ class _EntityKind:
 
     def attach(self, request: OperationRequest) -> OperationResult:
         """Handles AttachUserPolicy, AttachGroupPolicy, AttachRolePolicy. No effect if already attached."""
-        event, arn = self._find(request).event, request.parameters["PolicyArn"]
+        event = self._find(request).event
+        arn = request.parameters["PolicyArn"]
         if request.directory.find_managed_policy(arn) is None:
             raise AwsError("NoSuchEntity", f"Policy {arn} does not exist or is not attachable.")
         operation.check_attachable(arn)
@@ -112,7 +115,8 @@ class _EntityKind:
 
     def detach(self, request: OperationRequest) -> OperationResult:
         """Handles DetachUserPolicy, DetachGroupPolicy, DetachRolePolicy."""
-        event, arn = self._find(request).event, request.parameters["PolicyArn"]
+        event = self._find(request).event
+        arn = request.parameters["PolicyArn"]
         if arn not in event.attached:
             raise AwsError("NoSuchEntity", f"Policy {arn} was not found.")
         return OperationResult(
@@ -185,7 +189,9 @@ INLINE_OPERATIONS = {
 }
 
 
-POLICIES_MAX, VERSIONS_MAX, SIZE_MAX = 1500, 5, 6144
+POLICIES_MAX = 1500
+VERSIONS_MAX = 5
+SIZE_MAX = 6144
 """AWS's quotas: policies per account, versions per policy, and characters per document without white space."""
 
 
@@ -196,7 +202,8 @@ def resource(request: OperationRequest) -> str:
 
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicy."""
-    name, text = request.parameters["PolicyName"], request.parameters["PolicyDocument"]
+    name = request.parameters["PolicyName"]
+    text = request.parameters["PolicyDocument"]
     if operation.is_name_in_use((policy.event.name for policy in request.directory.managed.values()), name):
         raise AwsError(
             "EntityAlreadyExists", f"A policy called {name} already exists. Duplicate names are not allowed."
@@ -227,7 +234,8 @@ def get(request: OperationRequest) -> OperationResult:
 
 def list_(request: OperationRequest) -> OperationResult:
     """Handles ListPolicies."""
-    prefix, scope = request.get("PathPrefix", "/"), request.get("Scope", "All")
+    prefix = request.get("PathPrefix", "/")
+    scope = request.get("Scope", "All")
     local_arns = [arn for arn, policy in request.directory.managed.items() if policy.event.path.startswith(prefix)]
     aws_arns = [arn for arn in aws_policies.list_all() if arn.startswith(f"{aws_policies.PREFIX}{prefix}")]
     arns = [*(local_arns if scope != "AWS" else ()), *(aws_arns if scope != "Local" else ())]
@@ -264,7 +272,8 @@ def delete(request: OperationRequest) -> OperationResult:
 
 def create_version(request: OperationRequest) -> OperationResult:
     """Handles CreatePolicyVersion."""
-    event, text = _find_local(request).event, request.parameters["PolicyDocument"]
+    event = _find_local(request).event
+    text = request.parameters["PolicyDocument"]
     keys = {version: key for version, key in event.idempotency_keys.items() if version in event.versions}
     if created := next((version for version, key in keys.items() if key == request.idempotency_key), None):
         return OperationResult({"PolicyVersion": _format_version(event, created, text=False)})
@@ -334,7 +343,8 @@ def delete_version(request: OperationRequest) -> OperationResult:
 
 def list_entities(request: OperationRequest) -> OperationResult:
     """Handles ListEntitiesForPolicy."""
-    arn, usage = _find(request).arn, request.get("PolicyUsageFilter")
+    arn = _find(request).arn
+    usage = request.get("PolicyUsageFilter")
     attached = [] if usage == "PermissionsBoundary" else _list_attached_to(request, arn)
     bounded = [] if usage == "PermissionsPolicy" else _list_bounded_by(request, arn)
     holders = {
@@ -480,7 +490,8 @@ def simulate(request: OperationRequest) -> OperationResult:
     except document.MalformedPolicyError as error:
         raise AwsError("InvalidInput", str(error)) from error
     policies = [(named_policy.label, named_policy.policy) for named_policy in (*identity_policies, *input_policies)]
-    caller, now_s = authorization.Caller.without_connection(session), request.now_ms / 1000
+    caller = authorization.Caller.without_connection(session)
+    now_s = request.now_ms / 1000
     decide = functools.partial(
         authorization.simulate, caller, directory=request.directory, now_s=now_s, extra_policies=input_policies
     )

@@ -138,7 +138,8 @@ class IamService:
             context |= {f"aws:RequestTag/{tag['Key']}": (tag["Value"],) for tag in tags}
         if names := [tag["Key"] for tag in tags or ()] or call.parameters.get("TagKeys"):
             context["aws:TagKeys"] = tuple(names)
-        action, resource = f"iam:{call.operation}", operation.resource(request)
+        action = f"iam:{call.operation}"
+        resource = operation.resource(request)
         permissions = [(action, arn) for arn in (resource, *operation.extra_resources(request))]
         if tags and call.operation.startswith("Create"):
             # Tags can give access to resources, so permission to create a role is not enough to choose its tags.

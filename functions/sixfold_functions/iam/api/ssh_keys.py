@@ -73,7 +73,8 @@ def find_ssh_key_session(directory: Directory, key_id: str, now_s: int) -> sessi
 
 def upload(request: OperationRequest) -> OperationResult:
     """Handles UploadSSHPublicKey."""
-    user, body = operation.get_user(request), _normalize(request.parameters["SSHPublicKeyBody"])
+    user = operation.get_user(request)
+    body = _normalize(request.parameters["SSHPublicKeyBody"])
     if any(_extract_base64_part(key.body) == _extract_base64_part(body) for _, key in _iter_keys(request.directory)):
         raise AwsError("DuplicateSSHPublicKey", "A user has this SSH public key already; create another key")
     operation.check_quota(len(user.event.ssh_keys) + 1, KEYS_MAX, "SSHPublicKeysPerUser")
@@ -117,7 +118,8 @@ def delete(request: OperationRequest) -> OperationResult:
 
 
 def _find(request: OperationRequest) -> tuple[User, SshPublicKey]:
-    user, key_id = operation.get_user(request), request.parameters["SSHPublicKeyId"]
+    user = operation.get_user(request)
+    key_id = request.parameters["SSHPublicKeyId"]
     key = next((other for other in user.event.ssh_keys if other.key_id == key_id), None)
     if key is None:
         raise operation.not_found_error(f"The Public Key with id {key_id}")

@@ -16,7 +16,8 @@ from sixfold_functions.iam.directory import ACCOUNT, ROOT_ARN, User, format_user
 from sixfold_functions.iam.sts import sessions
 from sixfold_functions.shared.policy import condition_keys
 
-USERS_MAX, KEYS_MAX = 5000, 2
+USERS_MAX = 5000
+KEYS_MAX = 2
 """AWS's quotas: users per account, and access keys per user."""
 
 
@@ -41,7 +42,8 @@ def build_condition_keys(request: OperationRequest) -> Mapping[str, tuple[str, .
 
 def create(request: OperationRequest) -> OperationResult:
     """Handles CreateUser."""
-    name, path = request.parameters["UserName"], request.get("Path", "/")
+    name = request.parameters["UserName"]
+    path = request.get("Path", "/")
     if operation.is_name_in_use(request.directory.users, name):
         raise operation.already_exists_error(f"User with name {name}")
     operation.check_quota(len(request.directory.users) + 1, USERS_MAX, "UsersPerAccount")
@@ -239,7 +241,8 @@ def _find_owner(request: OperationRequest) -> User | None:
 
 
 def _find_key(request: OperationRequest) -> AccessKeyChanged:
-    user, key_id = operation.get_user(request), request.parameters["AccessKeyId"]
+    user = operation.get_user(request)
+    key_id = request.parameters["AccessKeyId"]
     key = request.directory.keys.get(key_id)
     if key is None or key.user != user.name:
         raise operation.not_found_error(f"The Access Key with id {key_id}")

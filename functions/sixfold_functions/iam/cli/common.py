@@ -50,7 +50,8 @@ def warn_about_denies(text: str) -> None:
 
 def add_policy_commands(app: typer.Typer, kind: str) -> None:
     """Adds commands to `app` that list, put, show and delete policies. `kind` is their owner: "User" or "Role"."""
-    noun, member = kind.lower(), f"{kind}Name"
+    noun = kind.lower()
+    member = f"{kind}Name"
 
     async def list_policies(ctx: typer.Context, name: NameArgument) -> Result:
         names = (await call_iam(ctx, f"list_{noun}_policies", **{member: name}))["PolicyNames"]

@@ -92,7 +92,8 @@ async def create_key(
     Example:  sixfold user create-key alice --out alice.credentials
     """
     access_key = (await call_iam(ctx, "create_access_key", UserName=name))["AccessKey"]
-    key_id, secret = access_key["AccessKeyId"], access_key["SecretAccessKey"]
+    key_id = access_key["AccessKeyId"]
+    secret = access_key["SecretAccessKey"]
     if out is None:
         lines = [f"AWS_ACCESS_KEY_ID={key_id}", f"AWS_SECRET_ACCESS_KEY={secret}"]
         data_dir = base.get_settings(ctx).data_dir

@@ -456,7 +456,8 @@ def federate(
     """Returns the session that a GetFederationToken call opens at `now_s`. Raises AwsError with AWS's codes."""
     session = creator.session
     duration_s = compute_credential_duration_s(session, "GetFederationToken", parameters.get("DurationSeconds"))
-    session_policies, tags = parse_session_policies(parameters), parse_tags(parameters)
+    session_policies = parse_session_policies(parameters)
+    tags = parse_tags(parameters)
     caller = build_session_caller(directory, creator, now_s)
     resource = f"arn:aws:sts::{ACCOUNT}:federated-user/{parameters['Name']}"
     context: dict[str, tuple[str, ...]] = {

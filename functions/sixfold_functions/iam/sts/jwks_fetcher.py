@@ -29,7 +29,9 @@ from sixfold_functions.iam.sts import oidc
 if TYPE_CHECKING:
     import httpx
 
-FRESH_S_MIN, FRESH_S_DEFAULT, FRESH_S_MAX = 300.0, 600.0, 900.0
+FRESH_S_MIN = 300.0
+FRESH_S_DEFAULT = 600.0
+FRESH_S_MAX = 900.0
 """Minimum, default and maximum of the time after which an issuer's keys are fetched again (`max-age` of its
 response)."""
 REFETCH_DELAY_S = 60.0

@@ -26,7 +26,8 @@ if TYPE_CHECKING:  # joserfc needs 3 MB, and a system without issuers never uses
 
 JWKS_CHARS_MAX = 100_000
 KEYS_MAX = 50
-RSA_BITS_MIN, RSA_BITS_MAX = 2048, 8192
+RSA_BITS_MIN = 2048
+RSA_BITS_MAX = 8192
 
 _PRIVATE = {"d", "p", "q", "dp", "dq", "qi", "oth", "k"}
 _ALGORITHMS = {("RSA", ""): "RS256", ("EC", "P-256"): "ES256", ("OKP", "Ed25519"): "EdDSA"}
@@ -217,12 +218,15 @@ def parse_jws(token: str) -> Jws:
     segments = token.split(".")
     if len(segments) != 3:
         raise _invalid_token_error(f"The token has {len(segments)} segments, expected 3")
-    header, payload, _ = _decode(segments[0]), _decode(segments[1]), _decode(segments[2])
+    header = _decode(segments[0])
+    payload = _decode(segments[1])
+    _ = _decode(segments[2])
     head = _parse_object(header, "header")
     unknown = sorted(set(head) - _HEADER_KEYS)
     if unknown:
         raise _invalid_token_error(f"The token's header has {unknown[0]!r}, expected alg, kid and typ only")
-    algorithm, key_id = head.get("alg"), head.get("kid")
+    algorithm = head.get("alg")
+    key_id = head.get("kid")
     if not isinstance(algorithm, str) or not isinstance(head.get("typ", "JWT"), str):
         raise _invalid_token_error("The token's header has no alg, or typ is not a string")
     if key_id is not None and not isinstance(key_id, str):
@@ -307,11 +311,9 @@ def verify_signature(signed: Jws, key_set: KeySet) -> None:
 
 
 def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> Identity:
-    expires, issued, earliest = (
-        _parse_date(payload, "exp"),
-        _parse_date(payload, "iat"),
-        _parse_date(payload, "nbf", required=False),
-    )
+    expires = _parse_date(payload, "exp")
+    issued = _parse_date(payload, "iat")
+    earliest = _parse_date(payload, "nbf", required=False)
     if now_s >= expires + LEEWAY_S:
         raise AwsError(
             "ExpiredTokenException", f"Token expired: current date/time {int(now_s)} is after {int(expires)}"

@@ -172,7 +172,8 @@ class StsService:
 
     async def get_session_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetSessionToken. Raises AwsError."""
-        session, now_s = self._get_caller(call).session, self._process.clock.now()
+        session = self._get_caller(call).session
+        now_s = self._process.clock.now()
         duration_s = call.parameters.get("DurationSeconds")
         if call.parameters.get("SerialNumber") or call.parameters.get("TokenCode"):
             rejection = AwsError("AccessDenied", "MFA devices are not supported; remove SerialNumber and TokenCode")
@@ -185,7 +186,8 @@ class StsService:
 
     async def get_federation_token(self, call: Call) -> Mapping[str, Any]:
         """Handles GetFederationToken. Raises AwsError."""
-        caller, now_s = self._get_caller(call), self._process.clock.now()
+        caller = self._get_caller(call)
+        now_s = self._process.clock.now()
         new_session, credentials = await self._issue(
             call,
             caller.session,
@@ -210,7 +212,8 @@ class StsService:
         """
         resource = str(call.parameters.get("RoleArn", authorization.format_session_arn(session)))
         try:
-            keys, new_id = await self._keys(), sessions.generate_access_key_id(self._entropy)
+            keys = await self._keys()
+            new_id = sessions.generate_access_key_id(self._entropy)
             try:
                 new_session = decide(await read_directory(self._process, age_s_max=FRESH_S), new_id)
             except AwsError:
@@ -361,7 +364,8 @@ def _parse_claimed_issuer(text: str) -> str:
 
 
 def _build_response(assumed: AssumedRole, credentials: sessions.Credentials) -> Mapping[str, Any]:
-    session, identity = assumed.session, assumed.identity
+    session = assumed.session
+    identity = assumed.identity
     return {
         "SubjectFromWebIdentityToken": identity.subject,
         "Audience": identity.audience,

@@ -25,10 +25,14 @@ Entropy = Callable[[int], bytes]
 
 TOKEN_CHARS_MAX = 8192
 """Maximum length of a session token. A token with the maximum of fifty short claims is shorter."""
-ROLE, ROOT, USER, FEDERATED = "role", "root", "user", "federated"
+ROLE = "role"
+ROOT = "root"
+USER = "user"
+FEDERATED = "federated"
 """Kinds of sessions: of an assumed role; of the operator (with the bootstrap credential); of a user; and of a federated
 user, for whom the operator or a user called GetFederationToken."""
-SESSION_KEY_PREFIX, USER_KEY_PREFIX = "ASIA", "AKIA"
+SESSION_KEY_PREFIX = "ASIA"
+USER_KEY_PREFIX = "AKIA"
 """Prefixes of the access key ids of sessions and of users."""
 
 _VERSION = 1
@@ -99,7 +103,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 def mint(keys: SessionKeys, session: Session, entropy: Entropy) -> Credentials:
     """Creates the credentials of `session`. The caller must give each session a new access key id."""
     plaintext = msgspec.json.encode(session)
-    salt, iv = entropy(16), entropy(12)
+    salt = entropy(16)
+    iv = entropy(12)
     header = bytes([_VERSION]) + salt + iv
     sealed = header + AESGCM(_derive_token_key(keys, salt)).encrypt(iv, plaintext, _LABEL + header)
     token = base64.urlsafe_b64encode(sealed).rstrip(b"=").decode()
@@ -154,7 +159,10 @@ def _unseal(keys: SessionKeys, token: str) -> Session | None:
         return None
     try:
         sealed = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
-        header, salt, iv, body = sealed[:29], sealed[1:17], sealed[17:29], sealed[29:]
+        header = sealed[:29]
+        salt = sealed[1:17]
+        iv = sealed[17:29]
+        body = sealed[29:]
         if (
             len(header) != 29
             or header[0] != _VERSION

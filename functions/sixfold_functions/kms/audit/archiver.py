@@ -63,7 +63,8 @@ async def archive_next(process: Process, signer: Signer, *, segment_bytes: int =
 async def _read_next_records(process: Process, start: int, segment_bytes: int) -> list[Record]:
     """Returns the records of the next segment; empty if `kms.checkpoint` has not handled enough of them."""
     committed = await process.require_bus().committed(CHECKPOINT_GROUP)
-    records, size_bytes = [], 0
+    records = []
+    size_bytes = 0
     async with contextlib.aclosing(trail.read_records(process, ENTRIES, start, committed.get(ENTRIES, 0))) as stream:
         async for record in stream:
             records.append(record)
@@ -81,7 +82,8 @@ def _build_segment(
     Raises ArchiveError if its entries do not match a signed checkpoint.
     """
     start = previous.end
-    entries, unread = [], []
+    entries = []
+    unread = []
     for record in records:
         record_entries = unpack_entries(trail.decode_event(process, record))
         entries += record_entries
@@ -91,7 +93,8 @@ def _build_segment(
     sizes = {chain: tree.size for chain, tree in start.trees.items()}
     for entry in entries:
         sizes[entry.chain] = sizes.get(entry.chain, 0) + 1
-    signed, checkpoints_offset = [], start.checkpoints_offset
+    signed = []
+    checkpoints_offset = start.checkpoints_offset
     for record in checkpoint_records:
         event = trail.decode_event(process, record)
         if isinstance(event, AuditCheckpointed):
@@ -176,7 +179,8 @@ async def _announce(process: Process, header: Header, state: State, signer: Sign
 
 
 async def _delete_archived_records(process: Process, archive: Archive) -> None:
-    bus, position = process.require_bus(), archive.newest.end
+    bus = process.require_bus()
+    position = archive.newest.end
     start, end = await bus.offsets(ENTRIES)
     entries_offset = min(position.entries_offset, end - RECENT_RECORDS)
     checkpoints_start, _ = await bus.offsets(CHECKPOINTS)
@@ -226,7 +230,8 @@ def _copy_segment(archive: Archive, number: int, directory: Path) -> None:
     platform.sync_path(directory.parent)
     segment_path = archive.find_path(number)
     for source in filter(Path.exists, (segment_path, segment_path.with_name(segments.format_unread_name(number)))):
-        content, path = source.read_bytes(), directory / source.name
+        content = source.read_bytes()
+        path = directory / source.name
         if not path.exists():
             private_files.replace(path, content)
         if path.read_bytes() != content:

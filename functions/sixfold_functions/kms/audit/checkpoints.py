@@ -32,7 +32,8 @@ from sixfold_functions.kms.audit.entries import Problem, is_consistent
 # Sources: C2SP signed-note (Ed25519 is algorithm 1) and C2SP tlog-checkpoint.
 
 ED25519 = b"\1"
-KEY_HASH_BYTES, SIGNATURE_BYTES = 4, 64
+KEY_HASH_BYTES = 4
+SIGNATURE_BYTES = 64
 NOTE_CHARS_MAX = 100_000
 """Maximum length of a note."""
 PREFIX = "\u2014 "
@@ -288,7 +289,8 @@ def check(
     for chain, checkpoint in saved:
         saved_by_chain.setdefault(chain, []).append(checkpoint)
     for chain in sorted({*entries_by_chain, *logged, *saved_by_chain}):
-        chain_entries, tree = entries_by_chain.get(chain, []), trees.get(chain, merkle.EMPTY)
+        chain_entries = entries_by_chain.get(chain, [])
+        tree = trees.get(chain, merkle.EMPTY)
         problems += [
             Problem(chain, number, "changed: its fields differ from its record")
             for number, entry in enumerate(chain_entries, tree.size + 1)
@@ -305,7 +307,8 @@ def check(
                 )
             )
         comparison = compare(chain, chain_entries, [*logged.get(chain, ()), *saved_by_chain.get(chain, ())], tree)
-        covered[chain], trees[chain] = comparison.matched_count, comparison.tree
+        covered[chain] = comparison.matched_count
+        trees[chain] = comparison.tree
         problems += [comparison.problem] if comparison.problem else []
     return VerificationReport(tuple(problems), covered, trees)
 
@@ -324,7 +327,9 @@ def compare(
     chain: str, entries: Sequence[AuditRecordAppended], checkpoints: Sequence[Checkpoint], start: merkle.Frontier
 ) -> Comparison:
     """Compares the audit entries of one Merkle tree with its checkpoints. `start` is the tree of the earlier entries."""
-    tree, matched_size, problem = start, start.size, None
+    tree = start
+    matched_size = start.size
+    problem = None
     size = start.size + len(entries)
     for checkpoint in sorted(checkpoints, key=lambda checkpoint: checkpoint.size):
         if checkpoint.size < start.size:

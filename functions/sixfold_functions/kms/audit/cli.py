@@ -172,13 +172,16 @@ def prove(
         saved = [checkpoint for _, checkpoint in load_saved_checkpoints(from_checkpoint, verifiers)]
         start = Position()
         if file:
-            entries, signed = read_entries(file), load_saved_checkpoints(checkpoints, verifiers)
+            entries = read_entries(file)
+            signed = load_saved_checkpoints(checkpoints, verifiers)
             if not signed:
                 raise errors.UsageError("--file needs --checkpoints, because a proof contains a signed checkpoint")
         else:
             trail = await read_trail(ctx, verifiers, archive)
             trail.read_back(lambda part: _is_enough_for_proof(part, event_id, saved))
-            entries, signed, start = trail.entries, filter_verified(trail.checkpoints, verifiers), trail.start
+            entries = trail.entries
+            signed = filter_verified(trail.checkpoints, verifiers)
+            start = trail.start
         try:
             target_id = event_id or proofs.find_newest_event_id(entries, signed, start.trees)
             return proofs.create(entries, target_id, signed, saved, start.trees)
@@ -274,7 +277,8 @@ async def verify(
     if file is None:
         report = trails.verify(await read_trail(ctx, verifiers, archive), saved, _track_segments)
     else:
-        entries, logged = read_entries(file), read_checkpoints(checkpoints) if checkpoints else None
+        entries = read_entries(file)
+        logged = read_checkpoints(checkpoints) if checkpoints else None
         report = trails.Report()
         report.add(len(entries), check(with_progress(entries, "checking the entries"), logged, verifiers, saved))
     problems = [problem._asdict() for problem in report.segment_problems]
@@ -300,9 +304,11 @@ async def list_segments(process: Process) -> Result:
     Example:  sixfold audit segments
     """
     await process.require_bus().create_topics(topics)
-    archive, rows = await trails.open_archive(process, None), []
+    archive = await trails.open_archive(process, None)
+    rows = []
     for number in archive.list_numbers():
-        header, path = archive.read_header(number), archive.find_path(number)
+        header = archive.read_header(number)
+        path = archive.find_path(number)
         rows.append(
             {
                 "segment": number,
@@ -340,7 +346,8 @@ async def expire(
     signer = derive_signer(root_key.open_root(process.data_dir))
     await process.require_bus().create_topics(topics)
     archive = await trails.open_archive(process, [signer.verifier])
-    previous, last = archive.expired, through or 0
+    previous = archive.expired
+    last = through or 0
     if before is not None:
         last = archiver.find_last_before(archive, int(before.replace(tzinfo=datetime.UTC).timestamp()) * 1000)
     try:

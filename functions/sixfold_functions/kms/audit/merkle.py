@@ -35,7 +35,8 @@ class Frontier(NamedTuple):
 
     def add(self, leaf: bytes) -> Frontier:
         """Returns a copy of this Merkle tree with one more leaf. `leaf` is the hash of the new leaf."""
-        hashes, size = [*self.hashes, leaf], self.size
+        hashes = [*self.hashes, leaf]
+        size = self.size
         while size & 1:
             right = hashes.pop()
             hashes.append(hash_node(hashes.pop(), right))
@@ -81,7 +82,8 @@ def prove_inclusion(leaves: Sequence[bytes], index: int, start: Frontier = EMPTY
 
     The tree has the leaves of `start`, then `leaves`. Only the latter can be proved.
     """
-    low, high = 0, start.size + len(leaves)
+    low = 0
+    high = start.size + len(leaves)
     if not start.size <= index < high:
         raise IndexError(f"leaf {index} does not exist; the tree has leaves {start.size} to {high - 1}")
     proof: list[bytes] = []
@@ -100,17 +102,21 @@ def verify_inclusion(leaf: bytes, index: int, size: int, proof: Sequence[bytes],
     """Returns whether `proof` shows that `leaf` is at `index` in the tree with `size` leaves and root `expected`."""
     if not 0 <= index < size:
         return False
-    position, last, computed = index, size - 1, leaf
+    position = index
+    last = size - 1
+    computed = leaf
     for sibling in proof:
         if last == 0:
             return False
         if position & 1 or position == last:
             computed = hash_node(sibling, computed)
             while not position & 1 and position:
-                position, last = position >> 1, last >> 1
+                position = position >> 1
+                last = last >> 1
         else:
             computed = hash_node(computed, sibling)
-        position, last = position >> 1, last >> 1
+        position = position >> 1
+        last = last >> 1
     return last == 0 and computed == expected
 
 
@@ -120,7 +126,8 @@ def prove_consistency(leaves: Sequence[bytes], first: int, start: Frontier = EMP
     The tree has the leaves of `start`, then `leaves`. `first` is the number of leaves of the older tree, which must
     include those of `start`. Raises IndexError.
     """
-    low, high = 0, start.size + len(leaves)
+    low = 0
+    high = start.size + len(leaves)
     if not max(1, start.size) <= first <= high:
         raise IndexError(f"expected a smaller tree with {max(1, start.size)} to {high} leaves, found {first}")
     proof: list[bytes] = []
@@ -148,20 +155,25 @@ def verify_consistency(first: int, first_root: bytes, second: int, second_root: 
         path.insert(0, first_root)
     if not path:
         return False
-    position, last = first - 1, second - 1
+    position = first - 1
+    last = second - 1
     while position & 1:
-        position, last = position >> 1, last >> 1
+        position = position >> 1
+        last = last >> 1
     old = new = path[0]
     for sibling in path[1:]:
         if last == 0:
             return False
         if position & 1 or position == last:
-            old, new = hash_node(sibling, old), hash_node(sibling, new)
+            old = hash_node(sibling, old)
+            new = hash_node(sibling, new)
             while not position & 1 and position:
-                position, last = position >> 1, last >> 1
+                position = position >> 1
+                last = last >> 1
         else:
             new = hash_node(new, sibling)
-        position, last = position >> 1, last >> 1
+        position = position >> 1
+        last = last >> 1
     return last == 0 and old == first_root and new == second_root
 
 

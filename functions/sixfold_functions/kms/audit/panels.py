@@ -20,7 +20,8 @@ _TABS = {"": "All calls", "rejected": "Rejected calls"}
 
 def _build_row(record: str) -> Sequence[Cell]:
     call = json.loads(record)
-    caller, error = call.get("userIdentity", {}), call.get("errorCode")
+    caller = call.get("userIdentity", {})
+    error = call.get("errorCode")
     return (
         blocks.time(datetime.datetime.fromisoformat(call["eventTime"])),
         f"{call['eventSource'].partition('.')[0]}:{call['eventName']}",
@@ -31,7 +32,8 @@ def _build_row(record: str) -> Sequence[Cell]:
 
 
 async def _show(view: View) -> Page:
-    process, only_rejected = view.process, view.query.get("tab") == "rejected"
+    process = view.process
+    only_rejected = view.query.get("tab") == "rejected"
     partitions = records.list_partitions(view, await process.require_bus().topics([_TOPIC]), [_TOPIC])
     rows: list[Sequence[Cell]] = []
     for record in await records.read_newest(process, partitions):

@@ -156,7 +156,8 @@ def check(
         signed = checkpoints.open_checkpoint(proof.checkpoint, verifiers)
     except checkpoints.NoteError as error:
         raise ProofError(f"its checkpoint: {error}") from error
-    record, tree = _parse_record(proof.record), signed.checkpoint
+    record = _parse_record(proof.record)
+    tree = signed.checkpoint
     leaf = merkle.hash_leaf(proof.record.encode("utf-8", "surrogatepass"))
     if not merkle.verify_inclusion(leaf, proof.index, tree.size, _decode_hashes(proof.path), tree.root):
         raise ProofError(f"its path does not match the record and the checkpoint with {tree.size} entries")

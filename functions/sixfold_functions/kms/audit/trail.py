@@ -238,8 +238,10 @@ def verify(trail: Trail, saved: Sequence[VerifiedCheckpoint], track: Callable[[r
 
     `saved` has checkpoints that were stored outside of the system. `track` wraps the segments' numbers to show progress.
     """
-    archive, report = trail.archive, Report()
-    verifiers, numbers = archive.verifiers or (), archive.list_numbers()
+    archive = trail.archive
+    report = Report()
+    verifiers = archive.verifiers or ()
+    numbers = archive.list_numbers()
     later = [*saved, *(verified for _, verified in checkpoints.filter_verified(trail.checkpoints, verifiers))]
     first = archive.expired.end
     previous: Position | None = None
@@ -270,7 +272,8 @@ def _check_segment(
     segment: Segment, verifiers: Sequence[Verifier], later: Sequence[VerifiedCheckpoint]
 ) -> checkpoints.VerificationReport:
     """Compares a segment with its own checkpoints, and with those of `later` that end in it."""
-    start, end = segment.header.start, segment.header.end
+    start = segment.header.start
+    end = segment.header.end
     inside = [verified for verified in later if verified.checkpoint.size <= end.get_size(verified.chain)]
     events = [*segment.checkpoints, *segment.header.checkpoints]
     report = checkpoints.check(segment.entries, events, verifiers, inside, start.trees)

@@ -85,7 +85,8 @@ class Mac:
 
     def digest(self, message: bytes) -> bytes:
         """Returns the HMAC of `message`."""
-        inner, outer = self._inner.copy(), self._outer.copy()
+        inner = self._inner.copy()
+        outer = self._outer.copy()
         inner.update(message)
         outer.update(inner.digest())
         return outer.digest()
@@ -139,7 +140,8 @@ class Key:
         if not 0 < len(plaintext) <= PLAINTEXT_BYTES_MAX:
             raise ValueError(f"expected 1 to {PLAINTEXT_BYTES_MAX} bytes of plaintext, found {len(plaintext)}")
         random_bytes = entropy(28)
-        salt, iv = random_bytes[:16], random_bytes[16:]
+        salt = random_bytes[:16]
+        iv = random_bytes[16:]
         message_key, commitment = self._derive(salt)
         header = b"%b%b%b%b%b" % (_HEADER_PREFIX, version_id, salt, commitment, iv)
         return header + encrypt_gcm(message_key, iv, plaintext, header + encryption_context.encode(context))

@@ -50,7 +50,9 @@ def check_hmac_sha256() -> bool:
 
 def check_kbkdf() -> bool:
     """Tests that our key derivation (NIST SP 800-108) gives the same bytes as the library `cryptography`."""
-    length, label, context = 48, b"label", bytes(range(16))
+    length = 48
+    label = b"label"
+    context = bytes(range(16))
     expected = KBKDFHMAC(
         hashes.SHA256(), Mode.CounterMode, length, 4, 4, CounterLocation.BeforeFixed, label, context, None
     ).derive(bytes(32))

@@ -88,7 +88,8 @@ def update_alias(call: Call) -> Outcome:
 
     Needs permission for both keys.
     """
-    alias, target = validate_alias(call.get("AliasName", "")), _parse_target(call)
+    alias = validate_alias(call.get("AliasName", ""))
+    target = _parse_target(call)
     existing = _get_alias(call, alias)
     old_key = authorization.authorize(call, call.region.find(existing.key_id), call.operation)
     key = authorization.get_usable_key(call, key_ref=target)
@@ -138,10 +139,12 @@ def _get_alias(call: Call, alias: str) -> AliasChanged:
 
 def list_aliases(call: Call) -> Outcome:
     """Handles ListAliases, for one key or all keys, sorted by name."""
-    arn, key_id = "", ""
+    arn = ""
+    key_id = ""
     if call.get("KeyId"):
         key = authorization.get_usable_key(call)
-        arn, key_id = key_store.format_key_arn(key), key.key_id
+        arn = key_store.format_key_arn(key)
+        key_id = key.key_id
     else:
         authorization.authorize_without_key(call)
     aliases = [

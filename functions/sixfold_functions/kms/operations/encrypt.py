@@ -175,7 +175,8 @@ def generate_data_key(call: Call) -> Outcome:
             "InvalidKeyUsageException",
             f"{key_store.format_key_arn(key)} key usage is {key.usage} which is not valid for {call.operation}.",
         )
-    size, spec = call.get("NumberOfBytes"), call.get("KeySpec")
+    size = call.get("NumberOfBytes")
+    spec = call.get("KeySpec")
     if (size is None) == (spec is None):
         raise validation_error("Please specify either number of bytes or key spec.")
     size = _SPECS[spec] if size is None else size

@@ -27,7 +27,8 @@ from sixfold_functions.shared.aws.members import check_exclusive
 
 GRANTS_MAX = 50_000
 """AWS's limit per key."""
-CONSTRAINT_PAIRS_MAX, CONSTRAINT_VALUE_CHARS_MAX = 8, 384
+CONSTRAINT_PAIRS_MAX = 8
+CONSTRAINT_VALUE_CHARS_MAX = 384
 """AWS's limits for an encryption context in a grant."""
 _PRINCIPAL = re.compile(
     r"arn:aws:(iam|sts)::\d{12}:(root|(user|role|assumed-role|federated-user)/[\w+=,.@/-]{1,512})\Z", re.ASCII

@@ -94,8 +94,10 @@ def _build_context(arn: str) -> dict[str, str]:
     return {"sixfold:import": arn}
 
 
-EXPIRES, DOES_NOT_EXPIRE = "KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE"
-NEW, EXISTING = "NEW_KEY_MATERIAL", "EXISTING_KEY_MATERIAL"
+EXPIRES = "KEY_MATERIAL_EXPIRES"
+DOES_NOT_EXPIRE = "KEY_MATERIAL_DOES_NOT_EXPIRE"
+NEW = "NEW_KEY_MATERIAL"
+EXISTING = "EXISTING_KEY_MATERIAL"
 VALID_DAYS_MAX = 365
 
 
@@ -116,7 +118,8 @@ def get_parameters(call: Call) -> Outcome:
     Returns a new public key to encrypt the material with, and the import token.
     """
     key = _get_external_key(call)
-    algorithm, spec = call.get("WrappingAlgorithm", ""), call.get("WrappingKeySpec", "")
+    algorithm = call.get("WrappingAlgorithm", "")
+    spec = call.get("WrappingKeySpec", "")
     if algorithm not in ALGORITHMS or not spec.startswith("RSA_"):
         raise AwsError(
             "UnsupportedOperationException",
@@ -126,7 +129,8 @@ def get_parameters(call: Call) -> Outcome:
     is_too_long = key.spec.startswith("RSA_") or (key.spec, spec) == ("ECC_NIST_P521", "RSA_2048")
     if is_too_long and algorithm.startswith("RSAES_OAEP"):
         raise validation_error(f"{algorithm} with {spec} cannot wrap a {key.spec} key; use RSA_AES_KEY_WRAP_SHA_256")
-    service, arn = call.service, key_store.format_key_arn(key)
+    service = call.service
+    arn = key_store.format_key_arn(key)
     private = service.generate(spec)
     until_ms = service.now_ms + TOKEN_MS
     parameters = ImportParameters(algorithm, until_ms, private)
@@ -173,7 +177,8 @@ def _parse_expiry_ms(call: Call) -> int:
         return 0
     if valid_to is None:
         raise validation_error(f"A ValidTo date must be set if the ExpirationModel is {EXPIRES}.")
-    ends_ms, now_ms = int(valid_to.timestamp() * 1000), call.service.now_ms
+    ends_ms = int(valid_to.timestamp() * 1000)
+    now_ms = call.service.now_ms
     if not now_ms < ends_ms <= now_ms + VALID_DAYS_MAX * keys.DAY_MS:
         raise validation_error(
             f"ValidTo: expected a time within the next {VALID_DAYS_MAX} days, found {valid_to.isoformat()}"
@@ -183,7 +188,8 @@ def _parse_expiry_ms(call: Call) -> int:
 
 def _decrypt_material(call: Call, key: KeyChanged) -> bytes:
     """Decrypts and validates the key material of an ImportKeyMaterial request. Raises AwsError."""
-    service, arn = call.service, key_store.format_key_arn(key)
+    service = call.service
+    arn = key_store.format_key_arn(key)
     try:
         parameters = decrypt_token(service.domain, arn, call.get("ImportToken", b""), service.now_ms)
         material = unwrap_material(parameters, service.loader, call.get("EncryptedKeyMaterial", b""))
@@ -217,7 +223,8 @@ def _is_new(call: Call, key: KeyChanged, version: str) -> bool:
 
     Raises AwsError if the import is not allowed.
     """
-    import_type, material_id = call.get("ImportType"), call.get("KeyMaterialId")
+    import_type = call.get("ImportType")
+    material_id = call.get("KeyMaterialId")
     if key.spec != key_types.SYMMETRIC and (import_type or material_id or call.get("KeyMaterialDescription")):
         raise validation_error(
             "ImportType, KeyMaterialId and KeyMaterialDescription are only supported for symmetric encryption keys"

@@ -28,7 +28,8 @@ from sixfold_functions.shared.policy.document import (
 )
 
 DAY_MS = key_store.DAY_MS
-PENDING, PENDING_IMPORTS = "PENDING_ROTATION", "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"
+PENDING = "PENDING_ROTATION"
+PENDING_IMPORTS = "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"
 
 
 def to_datetime(at_ms: int) -> datetime.datetime:
@@ -171,7 +172,8 @@ def create_key(call: Call) -> Outcome:
     """Handles CreateKey."""
     service = call.service
     spec, usage = _parse_spec_and_usage(call)
-    origin, multi_region = call.get("Origin", "AWS_KMS"), PRIMARY if call.get("MultiRegion") else ""
+    origin = call.get("Origin", "AWS_KMS")
+    multi_region = PRIMARY if call.get("MultiRegion") else ""
     spec_context = condition_keys.build_spec_condition_keys(spec.name, usage, origin, multi_region)
     for operation in ("CreateKey", *(("TagResource",) if call.get("Tags") else ())):
         resource = f"{key_store.format_arn_prefix(call.region.name)}key/*"

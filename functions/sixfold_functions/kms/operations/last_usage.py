@@ -64,7 +64,8 @@ def find_last_uses(events: Iterable[Iterable[AuditRecordAppended]]) -> dict[str,
 
 
 def _build_key_used(arn: str, operation: str, record: _Record) -> KeyUsed:
-    region, key_id = arn.split(":")[3], arn.rpartition("/")[2]
+    region = arn.split(":")[3]
+    key_id = arn.rpartition("/")[2]
     return KeyUsed(
         entry=key_store.record_key(region, f"use/{key_id}"),
         key_id=key_id,

@@ -18,12 +18,14 @@ from sixfold_functions.kms.errors import validation_error
 from sixfold_functions.kms.operations import keys
 
 DAY_MS = keys.DAY_MS
-WINDOW_DAYS_MIN, WINDOW_DAYS_MAX = 7, 30
+WINDOW_DAYS_MIN = 7
+WINDOW_DAYS_MAX = 30
 ON_DEMAND_MAX = 25
 """AWS's limit for on-demand rotations per key."""
 MACHINES_MAX = 32
 """Number of machines for which a key stores the start of its waiting period. The first ones are dropped."""
-AUTOMATIC, ON_DEMAND = "AUTOMATIC", "ON_DEMAND"
+AUTOMATIC = "AUTOMATIC"
+ON_DEMAND = "ON_DEMAND"
 
 
 def _get_rotatable_key(call: Call, *origins: str) -> KeyChanged:

@@ -79,7 +79,8 @@ def verify(call: Call) -> Outcome:
     """Handles Verify."""
     key = authorization.get_usable_key(call, key_types.SIGN)
     algorithm = authorization.check_algorithm(key, call.get("SigningAlgorithm") or "")
-    message, kind = call.get("Message", b""), call.get("MessageType") or "RAW"
+    message = call.get("Message", b"")
+    kind = call.get("MessageType") or "RAW"
     try:
         valid = asymmetric.verify(key.public_key, algorithm, message, kind, call.get("Signature", b""))
     except asymmetric.InvalidInputError as error:

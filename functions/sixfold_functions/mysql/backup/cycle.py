@@ -46,10 +46,13 @@ async def run(
     Logs, publishes and returns the result of the check, also if it failed. First waits until no other check of this
     database runs on this machine.
     """
-    logger, clock = structlog.get_logger().bind(database=database.name), process.clock
+    logger = structlog.get_logger().bind(database=database.name)
+    clock = process.clock
     progress("waiting for a check that runs")
     async with _open_scratch_directory(process, database) as directory:
-        started_at_s, gtid, message = clock.monotonic(), "", ""
+        started_at_s = clock.monotonic()
+        gtid = ""
+        message = ""
         try:
             async with asyncio.timeout(CYCLE_S_MAX):
                 scratch = engine.Engine(await asyncio.to_thread(engine.find_programs), directory, keys, clock)
@@ -72,7 +75,8 @@ async def _run_past_gaps(
     process: Process, database: DatabaseDefined, keys: Keys, scratch: engine.Engine, progress: Progress
 ) -> binlog.Gtid:
     """Runs cycles until one works. After a gap is found, the next cycle starts with the primary's snapshot."""
-    log, rejected_after = TransactionLog(process, database.volume, keys), None
+    log = TransactionLog(process, database.volume, keys)
+    rejected_after = None
     while True:
         await wait_until_gaps_close(process, database, progress)
         await asyncio.to_thread(shutil.rmtree, scratch.data, ignore_errors=True)
@@ -98,7 +102,9 @@ async def wait_until_gaps_close(process: Process, database: DatabaseDefined, pro
 
     Raises DatabaseError if the primary fails to take the snapshot, or takes none in time.
     """
-    backup, clock, started_s = volumes.Backup(process, database.volume), process.clock, process.clock.monotonic()
+    backup = volumes.Backup(process, database.volume)
+    clock = process.clock
+    started_s = process.clock.monotonic()
     if not await gaps.load(process, database.volume):
         return
     timeout_s = (
@@ -160,7 +166,10 @@ class _Cycle:
 
         Stores no snapshot if there are no new transactions. Returns the GTID of the last restored transaction.
         """
-        process, database, keys, scratch = self._process, self._database, self._keys, self._engine
+        process = self._process
+        database = self._database
+        keys = self._keys
+        scratch = self._engine
         stored_snapshots = gaps.filter_right(await gaps.load(process, database.volume), await self._backup.all())
         if (end := await snapshots.read_end_position(self._backup)) is None:
             raise DatabaseError(f"the backup has no transactions yet; see: sixfold mysql status {database.name}")

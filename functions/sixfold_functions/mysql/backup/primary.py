@@ -26,7 +26,8 @@ from sixfold_functions.mysql.replication.log import RETRY_S, SnapshotLabel, pars
 from sixfold_functions.volume import client as volumes
 
 POLL_S = 0.5
-RETRY_S_MIN, RETRY_S_MAX = 2.0, 600.0
+RETRY_S_MIN = 2.0
+RETRY_S_MAX = 600.0
 """The pause after a failed snapshot doubles between these limits."""
 SNAPSHOT_S_MAX = 12 * 3600.0
 VACANT_S = 2.0
@@ -60,8 +61,12 @@ class PrimarySnapshots:
 
     async def serve_requests(self) -> None:
         """Takes a snapshot whenever a gap is open, or a user or a server asks for one, until cancelled. Reports its errors."""
-        process, volume, clock = self._process, self._member.database.volume, self._process.clock
-        has_news, due_s, pause_s = False, 0.0, RETRY_S_MIN
+        process = self._process
+        volume = self._member.database.volume
+        clock = self._process.clock
+        has_news = False
+        due_s = 0.0
+        pause_s = RETRY_S_MIN
 
         def on_event(event: Event) -> None:
             nonlocal has_news, due_s
@@ -80,7 +85,8 @@ class PrimarySnapshots:
                         async with asyncio.timeout(SNAPSHOT_S_MAX):
                             await self._take()
                     else:
-                        has_news, pause_s = gap is not None, RETRY_S_MIN
+                        has_news = gap is not None
+                        pause_s = RETRY_S_MIN
                 except (SixfoldError, OSError) as error:
                     await self._report_failure(str(error) or f"it took more than {SNAPSHOT_S_MAX / 3600:g} hours")
                     due_s, pause_s = clock.monotonic() + pause_s, min(2 * pause_s, RETRY_S_MAX)
@@ -100,7 +106,8 @@ class PrimarySnapshots:
         return all(label.copied_at.sequence <= after for label in labels)
 
     async def _report_failure(self, reason: str) -> None:
-        member, message = self._member, f"{snapshots.PRIMARY_FAILED}: {reason}"
+        member = self._member
+        message = f"{snapshots.PRIMARY_FAILED}: {reason}"
         member.logger.error(snapshots.PRIMARY_FAILED, action="mysql.snapshot.failed", error=reason)
         now_ms = clocks.now_ms(self._process.clock)
         with contextlib.suppress(SixfoldError):
@@ -110,7 +117,8 @@ class PrimarySnapshots:
             )
 
     async def _take(self) -> None:
-        member, process = self._member, self._process
+        member = self._member
+        process = self._process
         async with self._open_scratch_engine() as scratch:
             await asyncio.to_thread(snapshots.check_free_space_for_copy, self._engine.data)
             with contextlib.closing(await self._engine.connect()) as connection:
@@ -163,7 +171,9 @@ class PrimarySnapshots:
         Without a primary, it makes the snapshot from the files that this server had as the primary, if it can. Raises
         DatabaseError if no server can take the snapshot, and the errors of the bus and the store.
         """
-        member, process, clock = self._member, self._process, self._process.clock
+        member = self._member
+        process = self._process
+        clock = self._process.clock
         if error is not None:
             await gaps.report(process, member.log, good=error.good, bad=error.bad, differs=error.differs)
         vacant_since_s = clock.monotonic()
@@ -179,7 +189,8 @@ class PrimarySnapshots:
                 self._check_other_servers(gap, is_patient=clock.monotonic() - vacant_since_s < SILENT_S)
             await clock.sleep(POLL_S)
         member.update(needs_primary=False)
-        self._recovery_problem, self._recovery_due_s = "", 0.0
+        self._recovery_problem = ""
+        self._recovery_due_s = 0.0
 
     async def shorten_replay(self) -> None:
         """Gets a snapshot of the primary's files, if that is clearly faster than applying the log since the newest one.
@@ -217,8 +228,10 @@ class PrimarySnapshots:
 
     async def _request_and_wait(self, after: int, timeout_s: float) -> None:
         """Returns when there is a snapshot that is later than the transaction `after`. Raises DatabaseError."""
-        process, clock = self._process, self._process.clock
-        requested_ms, deadline_s = clocks.now_ms(clock), clock.monotonic() + timeout_s
+        process = self._process
+        clock = self._process.clock
+        requested_ms = clocks.now_ms(clock)
+        deadline_s = clock.monotonic() + timeout_s
         await self._request(after)
         vacant_since_s = clock.monotonic()
         while all(parse_label(snapshot.label).gtid.sequence <= after for snapshot in await self._backup.all()):
@@ -233,7 +246,8 @@ class PrimarySnapshots:
 
     async def recover_last_ddl(self) -> None:
         """Tries to make a snapshot from the files that this server had as the primary, before it had compared its DDL."""
-        member, files = self._member, self._engine.primary_files
+        member = self._member
+        files = self._engine.primary_files
         if files is None:
             return
         member.update(message="recovers the files of the former primary, because its last DDL is not compared")
@@ -247,7 +261,9 @@ class PrimarySnapshots:
 
     async def _recover(self, gap: DatabaseGapFound) -> bool:
         """Tries to make a snapshot past `gap` from the files of a former primary. Returns whether that worked."""
-        member, files, clock = self._member, self._engine.primary_files, self._process.clock
+        member = self._member
+        files = self._engine.primary_files
+        clock = self._process.clock
         if files is None or clock.monotonic() < self._recovery_due_s:
             return False
         member.update(message=f"recovers the files of the former primary, because {gaps.describe(gap)}")

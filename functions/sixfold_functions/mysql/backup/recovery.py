@@ -37,8 +37,11 @@ class Locator:
         """The last transaction that the files are known to have."""
         self.is_done = False
         """Whether a transaction was found that the files lack."""
-        self._server_id, self._offset = server_id, offset
-        self._open_gtid, self._is_standalone, self._last_offset = gtid, False, 0
+        self._server_id = server_id
+        self._offset = offset
+        self._open_gtid = gtid
+        self._is_standalone = False
+        self._last_offset = 0
         self._last_offset_before_commit = 0
 
     def check(self) -> None:
@@ -56,7 +59,8 @@ class Locator:
         if self.is_done:
             return
         if event[4] == binlog.GTID:
-            self._open_gtid, self._is_standalone = binlog.parse_gtid_event(event), binlog.is_standalone(event)
+            self._open_gtid = binlog.parse_gtid_event(event)
+            self._is_standalone = binlog.is_standalone(event)
             self.is_done = self._open_gtid.server != self._server_id
             return
         if not binlog.is_transaction_end(event, standalone=self._is_standalone):
@@ -85,7 +89,8 @@ async def _locate(member: Member, scratch: Engine) -> Gtid:
     file, offset = scratch.read_last_commit_offset()
     files = [row["Log_name"] for row in await scratch.admin.query("SHOW BINARY LOGS")]
     if file < files[0]:  # it has expired, so InnoDB has no commit of the other files
-        file, offset = files[0], 0
+        file = files[0]
+        offset = 0
     name = protocol.quote(file)
     (first_event,) = await scratch.admin.query(f"SHOW BINLOG EVENTS IN {name} LIMIT 1")  # a new file's start is synced
     # As a replica, the server stored its position in an InnoDB table, together with each transaction.

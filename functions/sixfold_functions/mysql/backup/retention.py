@@ -48,7 +48,8 @@ async def prune(process: Process, database: DatabaseDefined) -> None:
 
     The database's volume then deletes the log records that come before the oldest remaining snapshot.
     """
-    backup, retention_ms = volumes.Backup(process, database.volume), database.retention_days * DAY_MS
+    backup = volumes.Backup(process, database.volume)
+    retention_ms = database.retention_days * DAY_MS
     now_ms = (await backup.window()).latest_ms
     since_ms = min(now_ms - retention_ms, process.clock_guard.compute_cutoff_ms(retention_ms))
     live = {
@@ -58,7 +59,8 @@ async def prune(process: Process, database: DatabaseDefined) -> None:
     for clone in await backup.list_clones():
         if not await _is_needed(process, clone, live, since_ms):
             await backup.release(clone)
-    stored, known_gaps = await backup.all(), await gaps.load(process, database.volume)
+    stored = await backup.all()
+    known_gaps = await gaps.load(process, database.volume)
     right = gaps.filter_right(known_gaps, stored)
     closing = [snapshot for snapshot in gaps.find_closing(known_gaps, right) if snapshot.committed_ms > since_ms]
     indexes = find_obsolete([snapshot.committed_ms for snapshot in right], now_ms, now_ms - since_ms)

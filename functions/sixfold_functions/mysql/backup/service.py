@@ -38,7 +38,8 @@ async def run(process: Process) -> None:
 
 
 async def _check_regularly(process: Process, database: DatabaseDefined) -> None:
-    clock, interval_s = process.clock, database.snapshot_every_s
+    clock = process.clock
+    interval_s = database.snapshot_every_s
     while True:
         wait_s: float = min(interval_s, RETRY_S)
         try:

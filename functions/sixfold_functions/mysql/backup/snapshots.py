@@ -73,7 +73,8 @@ async def start_scratch(scratch: Engine, database: DatabaseDefined) -> None:
 
 def check_free_space(directory: Path, size_bytes: int) -> None:
     """Raises DatabaseError unless `directory` has room for `SPARE_BYTES` plus twice `size_bytes` (files, snapshot)."""
-    needed, free = 2 * size_bytes + SPARE_BYTES, shutil.disk_usage(directory).free
+    needed = 2 * size_bytes + SPARE_BYTES
+    free = shutil.disk_usage(directory).free
     if free < needed:
         raise DatabaseError(
             f"expected {needed >> 20:,} MiB of free space in {directory}, found {free >> 20:,}; make room"
@@ -94,7 +95,8 @@ async def check_tables(engine: Engine) -> None:
 
     Only MariaDB's log names the damaged tables. The error does not, because it is published on a topic.
     """
-    admin, damaged = engine.admin, 0
+    admin = engine.admin
+    damaged = 0
     for table in await admin.query(_TABLES):
         name = ".".join("`" + part.replace("`", "``") + "`" for part in table.values())
         damaged += any(row["Msg_type"].lower() == "error" for row in await admin.query(f"CHECK TABLE {name}"))
@@ -187,11 +189,13 @@ class _StoredLog(TransactionLog):
 
     def __init__(self, process: Process, volume: str, keys: Keys, start: LogPosition, end: LogPosition) -> None:
         super().__init__(process, volume, keys)
-        self._start, self._end = start, end
+        self._start = start
+        self._end = end
         self._failures: asyncio.Queue[Exception] = asyncio.Queue()
 
     async def follow(self, after: Gtid, deliver: Deliver) -> None:
-        start, backup = self._start, volumes.Backup(self._process, self.volume)
+        start = self._start
+        backup = volumes.Backup(self._process, self.volume)
         try:
             with tempfile.TemporaryFile(dir=self._process.data_dir) as spool:
                 decoder = Decoder(self._keys, start.gtid, after, spool)
@@ -240,7 +244,8 @@ async def catch_up_and_save(
     Waits until the log's backup has that transaction, and the one with the number `bad`, at which another copy failed.
     Raises SixfoldError or OSError; then the server may still run.
     """
-    backup, gtid = volumes.Backup(process, database.volume), await engine.read_gtid()
+    backup = volumes.Backup(process, database.volume)
+    gtid = await engine.read_gtid()
     while True:
         await backup.update()
         if (end := await read_end_position(backup)) and end.lsn and end.gtid.sequence >= max(gtid.sequence, bad):

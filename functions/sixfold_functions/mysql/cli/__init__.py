@@ -300,7 +300,8 @@ def shell(
             database, secrets = await access.load_database(process, name)
             connection_info = connection_files.write(process, database, secrets)
             if operator:
-                user, password = accounts.OPERATOR, secrets.derive_password(accounts.OPERATOR)
+                user = accounts.OPERATOR
+                password = secrets.derive_password(accounts.OPERATOR)
                 connection, address = await access.connect(process, database, secrets)
                 connection.close()
             else:

@@ -87,7 +87,8 @@ async def _load_definition(process: Process, name: str) -> DatabaseDefined:
 
 async def _load_backup_status(process: Process, database: DatabaseDefined) -> BackupStatus:
     backup = volumes.Backup(process, database.volume)
-    window, stored = await backup.window(), await backup.all()
+    window = await backup.window()
+    stored = await backup.all()
     known_gaps = await gaps.load(process, database.volume)
     labels = [parse_label(stored_snapshot.label) for stored_snapshot in stored]
     empty_ms = window.earliest_ms if window.earliest_ms and await snapshots.can_start_empty(backup, database) else None
@@ -197,7 +198,8 @@ async def _request_primary_snapshot(process: Process, database: DatabaseDefined)
         raise errors.UsageError(
             f"expected a database whose servers Sixfold runs, but {database.name} protects your own"
         )
-    backup, requested_ms = volumes.Backup(process, database.volume), clock.now_ms(process.clock)
+    backup = volumes.Backup(process, database.volume)
+    requested_ms = clock.now_ms(process.clock)
 
     async def read_copied_at() -> int:
         return max((parse_label(stored.label).copied_at.sequence for stored in await backup.all()), default=0)
@@ -292,7 +294,8 @@ def _create_from_backup(
     async def create() -> Result | None:
         """Returns None if the new database has found a gap in the log. The next attempt knows it."""
         async with base.process(ctx) as process:
-            bus, source = process.require_bus(), await _load_definition(process, source_name)
+            bus = process.require_bus()
+            source = await _load_definition(process, source_name)
             if new == source.name:
                 raise errors.UsageError(f"expected another name than {new}, so that its backup stays restorable")
             existing = await topics.load_definitions(bus, process.registry, deleted=True)
@@ -367,7 +370,8 @@ async def _update_backup_until(process: Process, source: DatabaseDefined, at_ms:
     None means the latest time. Retries for up to `COMPLETE_TIMEOUT_S` seconds, because an idle volume confirms only
     every 3 s that it has no new records.
     """
-    backup, deadline_s = volumes.Backup(process, source.volume), process.clock.monotonic() + COMPLETE_TIMEOUT_S
+    backup = volumes.Backup(process, source.volume)
+    deadline_s = process.clock.monotonic() + COMPLETE_TIMEOUT_S
     if source.deleted or (at_ms is not None and not (await backup.window()).latest_ms < at_ms):
         return
     while True:
@@ -382,7 +386,8 @@ async def _update_backup_until(process: Process, source: DatabaseDefined, at_ms:
 async def _check_time(process: Process, source: DatabaseDefined, at_ms: int | None) -> None:
     """Raises SixfoldError unless `source` can be restored to `at_ms`. None means the end of its backup."""
     status = await _load_backup_status(process, source)
-    periods, target_ms = status.restorable, status.latest_ms if at_ms is None else at_ms
+    periods = status.restorable
+    target_ms = status.latest_ms if at_ms is None else at_ms
     if not periods:
         raise DatabaseError(f"expected a backup of {source.name} in {status.url}, found none that can be restored")
     if any(period.from_ms <= target_ms <= period.to_ms for period in periods):

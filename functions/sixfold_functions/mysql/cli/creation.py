@@ -72,7 +72,8 @@ def find_free_port(host: str, others: Collection[DatabaseDefined], requested_por
 
     The ports must start at `requested_port` if it is given. Otherwise the search goes upwards from 3306.
     """
-    count, reason = addresses.ENDPOINT_PORTS, "another database has them"
+    count = addresses.ENDPOINT_PORTS
+    reason = "another database has them"
     reserved = {port for database in others for port in addresses.list_ports(database)}
     for port in [requested_port] if requested_port else range(FIRST_PORT, FIRST_PORT + 1000, count):
         if reserved.isdisjoint(range(port, port + count)):

@@ -117,7 +117,8 @@ def _parse_server(address: str, user: str, ca_file: Path | None) -> ExternalPrim
     match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|((?:[\w-]{1,63}\.)*[\w-]{1,63}))(?::(\d{1,5}))?", address, re.ASCII)
     if match is None or not 0 < (port := int(match[3] or creation.FIRST_PORT)) < 1 << 16:
         raise errors.UsageError("expected HOST, HOST:PORT or [IPV6]:PORT, without a user or a password")
-    host, ca_pem = match[1] or match[2], ""
+    host = match[1] or match[2]
+    ca_pem = ""
     if ca_file is not None:
         # Only certificates are stored, also if the file has a private key.
         ca_pem = "\n".join(re.findall(r"-+BEGIN CERTIFICATE-+[^-]+-+END CERTIFICATE-+", _read(ca_file)))
@@ -208,7 +209,8 @@ async def _protect(
             None,
         )
         if former is not None and name in ("", former.name):
-            database, secrets = former, await keys.unlock(process, former, wait=False)
+            database = former
+            secrets = await keys.unlock(process, former, wait=False)
         elif former is not None or state.has_recorder:
             raise errors.UsageError(
                 f"expected a server without a recorder, but {former.name if former else 'another database'} protects "
@@ -270,11 +272,13 @@ async def _poll_recorder(process: Process, database: DatabaseDefined) -> AsyncIt
 
     Raises DatabaseError after `WAIT_S` without a new transaction.
     """
-    clock, gtid = process.clock, None
+    clock = process.clock
+    gtid = None
     while True:
         recorder = await client.wait_for_primary(process, database, timeout_s=WAIT_S)
         if recorder.gtid != gtid:
-            gtid, deadline_s = recorder.gtid, clock.monotonic() + WAIT_S
+            gtid = recorder.gtid
+            deadline_s = clock.monotonic() + WAIT_S
         if clock.monotonic() > deadline_s:
             raise DatabaseError(f"{recorder.message or 'the recorder is behind'}. See: sixfold mysql status")
         yield recorder
@@ -303,7 +307,8 @@ async def _create_first_snapshot(
     """
     home = topics.get_database_directory(process.data_dir, database.name)
     private_files.make_directory(home)
-    lock, directory = FileLock(home / "dump.lock"), home / "dump"
+    lock = FileLock(home / "dump.lock")
+    directory = home / "dump"
     try:
         lock.acquire()
     except LockHeldError:

@@ -141,7 +141,8 @@ async def _add(
     integers = [column for column, kind in definition.table.columns if kind is columns.ColumnKind.INTEGER]
     if unknown := [column for column in as_string if column not in integers]:
         raise errors.UsageError(f"--as-string {unknown[0]}: expected one of the integer columns: {', '.join(integers)}")
-    now_ms, former = clocks.now_ms(process.clock), _find_subscription(database, name)
+    now_ms = clocks.now_ms(process.clock)
+    former = _find_subscription(database, name)
     if former is not None and topic not in ("", former.topic):
         raise errors.UsageError(f"the table has the topic {former.topic}; first run: sixfold mysql rows remove")
     start = former or RowSubscription(

@@ -127,7 +127,8 @@ async def _wait_for_servers(process: Process, database: DatabaseDefined) -> set[
     deadline_s = process.clock.monotonic() + APPLY_TIMEOUT_S
     with Wait("applying the settings"):
         while True:
-            late, differing = [], set[str]()
+            late = []
+            differing = set[str]()
             for report in await client.load_server_reports(process, database):
                 if report.activity and report.activity.settings_revision >= database.settings_revision:
                     differing.update(report.activity.different_settings)

@@ -56,7 +56,8 @@ async def verify(process: Process, name: Name = "") -> Result:
 
 
 async def _compare(process: Process, database: DatabaseDefined) -> Comparison:
-    clock, different = process.clock, set()
+    clock = process.clock
+    different = set()
     primary = await client.wait_for_primary(process, database, timeout_s=ABSENCE_S_MAX)
     request = DatabaseComparisonRequested(
         database=database.name, at_ms=max(clocks.now_ms(clock), primary.compared_ms + 1)
@@ -95,7 +96,8 @@ async def wait_until_compared(process: Process, database: DatabaseDefined, secre
     """Waits up to `ABSENCE_S_MAX` until the primary of `database` has logged the comparison for its last DDL."""
     if database.external or database.deleted:
         return
-    deadline_s, durable = process.clock.monotonic() + ABSENCE_S_MAX, 0
+    deadline_s = process.clock.monotonic() + ABSENCE_S_MAX
+    durable = 0
     with Wait(f"waiting until {database.name} has compared its last DDL"):
         while process.clock.monotonic() < deadline_s:
             primary = client.find_primary(await client.load_server_reports(process, database))

@@ -16,7 +16,8 @@ from sixfold_functions.mysql.rows.tables import Name
 
 SESSION = "sql_mode='', time_zone='+00:00', lock_wait_timeout=1, sql_select_limit=1000000000"
 """Session variables for all statements of this module. The first two change checksums, and the binlog has them."""
-ER_LOCK_WAIT_TIMEOUT, _ER_TABLE_SKIPPED = 1205, 1684
+ER_LOCK_WAIT_TIMEOUT = 1205
+_ER_TABLE_SKIPPED = 1684
 _SYSTEM_SCHEMAS = "('information_schema', 'mysql', 'performance_schema', 'sixfold', 'sys')"
 _RANGE_TYPES = frozenset(
     {"tinyint", "smallint", "mediumint", "int", "bigint", "decimal", "char", "varchar", "binary", "varbinary"}

@@ -87,7 +87,8 @@ class DdlHistory:
         self.is_complete = False
         """Whether all DDL up to `start` is known to be compared."""
         self.statements: list[Ddl] = []
-        self._open_sequence, self._is_ddl_open = 0, False
+        self._open_sequence = 0
+        self._is_ddl_open = False
 
     def add(self, event: bytes) -> None:
         """Adds the next event of the binlog. Transactions may come again."""

@@ -32,7 +32,8 @@ DELAY_S_MAX = 2.0
 CHUNK_ROWS = 10_000
 CHUNK_S = 0.1
 """The next chunk has fewer rows if one takes longer than this. Writes to its rows wait that long."""
-TABLE_LOCK_INTERVAL_S_MIN, TABLE_LOCK_INTERVAL_S_MAX = 2.0, 30.0
+TABLE_LOCK_INTERVAL_S_MIN = 2.0
+TABLE_LOCK_INTERVAL_S_MAX = 30.0
 """The time between two attempts to lock a whole table doubles between these limits."""
 URGENT_WAIT_S = 3.0
 """How long a lock may delay a comparison for which a switch-over waits."""
@@ -104,7 +105,8 @@ class Comparer:
         """For tables that `ddl` names, the last statement that needs no comparison any more."""
         self._good = 0
         """The last transaction before the first DDL that is not compared yet."""
-        self._saved_sequence, self._save_at_s = 0, 0.0
+        self._saved_sequence = 0
+        self._save_at_s = 0.0
 
     @contextlib.asynccontextmanager
     async def _open_session(self) -> AsyncIterator[protocol.Connection]:
@@ -122,7 +124,8 @@ class Comparer:
         async with self._open_session() as session:
             if was_primary:
                 checkpoint = msgspec.json.decode(self._path.read_bytes(), type=Checkpoint)
-                self._good, self._signatures = checkpoint.sequence, checkpoint.signatures
+                self._good = checkpoint.sequence
+                self._signatures = checkpoint.signatures
             elif not is_verified:
                 await session.execute(
                     "DELETE FROM sixfold.comparisons",
@@ -168,7 +171,9 @@ class Comparer:
 
     async def _run(self, session: protocol.Connection, scan_session: protocol.Connection, triggers: Triggers) -> None:
         compared_ms = await _report_times(session, triggers)
-        is_pending, started_ms, resume_at_s = True, 0, 0.0
+        is_pending = True
+        started_ms = 0
+        resume_at_s = 0.0
         scan: AsyncIterator[float] | None = None
         while True:
             if is_pending:
@@ -187,9 +192,11 @@ class Comparer:
                     f"UPDATE sixfold.verification SET compared_ms = {started_ms}, "
                     f"unverified_ms = IF(unverified_ms < {triggers.requested_ms}, 0, unverified_ms)"
                 )
-                scan, compared_ms = None, await _report_times(session, triggers)
+                scan = None
+                compared_ms = await _report_times(session, triggers)
             first_ddl = min((ddl.sequence for ddl in self._ddl.statements), default=0)
-            is_pending, self._good = bool(first_ddl) or is_due, first_ddl - 1 if first_ddl else triggers.sequence
+            is_pending = bool(first_ddl) or is_due
+            self._good = first_ddl - 1 if first_ddl else triggers.sequence
             triggers.report(compared_sequence=self._good)
             if self._good > self._saved_sequence and (first_ddl or self._clock.monotonic() >= self._save_at_s):
                 with contextlib.suppress(private_files.PrivateFileError, OSError):  # the disk's probe reports it
@@ -366,7 +373,8 @@ class Comparer:
         history = " FOR SYSTEM_TIME ALL" if table.has_history else ""
         source = f"FROM {table.quoted_name}{history}{' FORCE INDEX (PRIMARY)' if table.key else ''}"
         lower, upper = ([f"@{name}{index}" for index in range(len(table.key))] for name in ("lower", "upper"))
-        after, rows = "TRUE", CHUNK_ROWS
+        after = "TRUE"
+        rows = CHUNK_ROWS
         chunks = _ChunkComparer(session, table, good, triggers, self._clock)
         try:
             while True:
@@ -424,7 +432,8 @@ class _ChunkComparer:
         self.attempt_s = 0.0
         """How long the last attempt has locked rows."""
         self._blocked_since_s: float | None = None
-        self._table_lock_at_s, self._table_lock_interval_s = 0.0, TABLE_LOCK_INTERVAL_S_MIN
+        self._table_lock_at_s = 0.0
+        self._table_lock_interval_s = TABLE_LOCK_INTERVAL_S_MIN
 
     async def compare(self, source: str) -> bool:
         """Tries to log the checksum of the rows in `source`. Returns whether that worked."""
@@ -440,7 +449,9 @@ class _ChunkComparer:
         return False
 
     async def _compare_locked(self, source: str) -> bool:
-        session, table, clock = self._session, self._table, self._clock
+        session = self._session
+        table = self._table
+        clock = self._clock
         assert self._blocked_since_s is not None
         if self._triggers and self._triggers.is_urgent and clock.monotonic() - self._blocked_since_s >= URGENT_WAIT_S:
             if not await _end_idle_transactions(session, table) and await session.query("XA RECOVER"):

@@ -126,7 +126,8 @@ class VerdictReader:
         ddl_count = "".join(status["Slave_DDL_Groups"] for status in await connection.query("SHOW ALL SLAVES STATUS"))
         (position,) = await connection.values("SELECT @@gtid_slave_pos")
         if ddl_count != self._ddl_count:
-            self._ddl_count, self._ddl_position = ddl_count, position
+            self._ddl_count = ddl_count
+            self._ddl_position = position
         inputs = rows, ddl_count, position == self._ddl_position
         if inputs != self._inputs:
             try:

@@ -96,7 +96,8 @@ class Loader:
         )
 
     async def _run_all(self, reader: DumpReader) -> None:
-        statements, line = iter(reader), 1
+        statements = iter(reader)
+        line = 1
         try:
             reader.quoting = await self._read_quoting(line)
             while statement := await asyncio.to_thread(next, statements, None):

@@ -143,7 +143,8 @@ class DumpReader:
         line_end = self._file.readline(self._statement_bytes_max + 1)
         self._check_size(len(line_end))
         self.read_bytes += len(chunk) + len(line_end)
-        self._buffer, self._start = rest + chunk + line_end, 0
+        self._buffer = rest + chunk + line_end
+        self._start = 0
         return bool(chunk)
 
     def _check_size(self, size: int) -> None:
@@ -175,7 +176,8 @@ class DumpReader:
         return self._buffer.startswith(b"/*", self._start) and self._buffer.find(b"*/", self._start + 2) < 0
 
     def _measure_statement(self) -> int:
-        body, length = _compile_body(self._delimiter, self.quoting), 0
+        body = _compile_body(self._delimiter, self.quoting)
+        length = 0
         while True:
             match = body.match(self._buffer, self._start + length)
             assert match is not None

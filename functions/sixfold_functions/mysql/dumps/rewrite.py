@@ -128,7 +128,8 @@ def plan(statement: Statement, quoting: Quoting) -> Plan:
     first_tokens = list(
         itertools.islice((token for token in _tokenize(sql, quoting) if token.kind != "mysql"), _HEAD_TOKENS)
     )
-    head, verb = _format_head(first_tokens), first_tokens[0].keyword if first_tokens else ""
+    head = _format_head(first_tokens)
+    verb = first_tokens[0].keyword if first_tokens else ""
     if verb == "SOURCE":
         raise DumpError(statement.line, "expected SQL, found the client's command `source`; put that file's text here")
     for change, pattern in _SKIPPED.items():
@@ -190,7 +191,8 @@ def _edit_collations(tokens: list[_Token], line: int) -> Iterator[_Edit]:
         is_collation = before == ["COLLATE"] or (token.kind == "word" and "COLLATION_" in "".join(before))
         if not is_collation or (match := _MYSQL_COLLATION.fullmatch(token.name.upper())) is None:
             continue
-        name, language = token.name.lower(), _LANGUAGES.get((match[1] or "").lower())
+        name = token.name.lower()
+        language = _LANGUAGES.get((match[1] or "").lower())
         if language is None:
             raise DumpError(line, f"MariaDB has no collation like {name}; choose another one in the dump")
         other = "utf8mb4_nopad_bin" if match[2] == "BIN" else f"utf8mb4_uca1400_{language}nopad_{match[2].lower()}"
@@ -199,7 +201,8 @@ def _edit_collations(tokens: list[_Token], line: int) -> Iterator[_Edit]:
 
 def _edit_options(tokens: list[_Token], line: int) -> Iterator[_Edit]:
     """Edits the `NAME=VALUE` options of a table, its partitions, or a schema."""
-    depth, is_in_partitions = 0, False
+    depth = 0
+    is_in_partitions = False
     for index, (option, equals, value) in enumerate(zip(tokens, tokens[1:], tokens[2:], strict=False)):
         depth += (option.text == b"(") - (option.text == b")")
         is_in_partitions |= depth == 0 and option.keyword == "PARTITION"
@@ -207,7 +210,8 @@ def _edit_options(tokens: list[_Token], line: int) -> Iterator[_Edit]:
             return
         if equals.text != b"=" or depth > 2 * is_in_partitions:
             continue
-        name, setting = option.name.upper(), value.name.upper()
+        name = option.name.upper()
+        setting = value.name.upper()
         if option.keyword == "ENGINE" and setting != "INNODB":
             if setting not in _PLAIN_ENGINES:
                 raise DumpError(

@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 from sixfold_functions.mysql.errors import DatabaseError
 
-QUERY, ROTATE, FORMAT_DESCRIPTION, XID, HEARTBEAT, XA_PREPARE, GTID = 2, 4, 15, 16, 27, 38, 162
+QUERY = 2
+ROTATE = 4
+FORMAT_DESCRIPTION = 15
+XID = 16
+HEARTBEAT = 27
+XA_PREPARE = 38
+GTID = 162
 _BEFORE_STATEMENT = frozenset((5, 13, 14, 19, 160))
 """INTVAR, RAND, USER_VAR, TABLE_MAP and ANNOTATE_ROWS."""
 HEADER = struct.Struct("<IBIIIH")
@@ -20,7 +26,8 @@ HEADER = struct.Struct("<IBIIIH")
 CHECKSUM_BYTES = 4
 STANDALONE = 0x01
 """Flag of a GTID event: one statement follows, and no COMMIT."""
-_DDL, _COMPLETED_XA = 0x20, 0x80
+_DDL = 0x20
+_COMPLETED_XA = 0x80
 """Further flags of a GTID event."""
 _ARTIFICIAL = 0x20
 SERVER_ID = 1
@@ -89,7 +96,9 @@ def is_transaction_end(event: bytes, *, standalone: bool) -> bool:
 
 def pop_events(data: bytearray) -> list[bytes]:
     """Removes all whole events from the start of `data`, and returns them."""
-    events, offset, size = [], 0, len(data)
+    events = []
+    offset = 0
+    size = len(data)
     while size >= offset + HEADER.size and size >= (
         end := offset + int.from_bytes(data[offset + 9 : offset + 13], "little")
     ):

@@ -30,7 +30,9 @@ REQUEST_BYTES_MAX = 16_384
 HEARTBEAT_S = 5.0
 WRITE_BYTES = 256 * 1024
 """Events are collected for one write to the socket until they have this size."""
-ER_ACCESS_DENIED, ER_UNKNOWN_VARIABLE, ER_CANNOT_READ_BINLOG = 1045, 1193, 1236
+ER_ACCESS_DENIED = 1045
+ER_UNKNOWN_VARIABLE = 1193
+ER_CANNOT_READ_BINLOG = 1236
 _TLS_REQUEST_BYTES = 36
 _FILE = b"sixfold.000001"
 _HEARTBEAT = binlog.build_event(binlog.HEARTBEAT, struct.pack("<Q", 1 << 62) + _FILE, flags=0)
@@ -109,7 +111,9 @@ class BinlogServer:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _serve(self, peer: socket.socket) -> None:
-        user, seed, connection = "", secrets.token_urlsafe(15).encode(), None
+        user = ""
+        seed = secrets.token_urlsafe(15).encode()
+        connection = None
         try:
             async with asyncio.timeout(LOGIN_TIMEOUT_S):
                 connection = await self._greet(peer, seed)
@@ -142,7 +146,8 @@ class BinlogServer:
 
         It uses the raw socket, because an asyncio stream would read the client's TLS hello too early.
         """
-        loop, flags = asyncio.get_running_loop(), protocol.CAPABILITIES | protocol.CLIENT_SSL
+        loop = asyncio.get_running_loop()
+        flags = protocol.CAPABILITIES | protocol.CLIENT_SSL
         middle = struct.pack("<I8sxHBHHB10x", 1, seed[:8], flags & 0xFFFF, protocol.UTF8MB4, 2, flags >> 16, 21)
         greeting = b"\x0a" + binlog.VERSION + b"\0" + middle + seed[8:] + b"\0" + protocol.NATIVE_PASSWORD + b"\0"
         await loop.sock_sendall(peer, protocol.build_packet(greeting, 0))
@@ -176,7 +181,8 @@ class BinlogServer:
 
         Returns the GTID after which the replica wants events, and the prefix that it expects before each event.
         """
-        after, prefix = None, b"\0"
+        after = None
+        prefix = b"\0"
         while (packet := await connection.receive())[0] != protocol.COM_BINLOG_DUMP:
             if packet[0] == protocol.COM_QUIT:
                 raise ProtocolError("the replica has left")

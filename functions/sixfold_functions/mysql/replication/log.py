@@ -95,12 +95,14 @@ class Encoder:
         for offset in range(0, len(events) or 1, EVENT_BYTES_MAX):
             end_gtid = after if offset + EVENT_BYTES_MAX >= len(events) else None
             self._count += 1
-            nonce, gtids = self._count.to_bytes(12), (*self._before, *(end_gtid or self._before))
+            nonce = self._count.to_bytes(12)
+            gtids = (*self._before, *(end_gtid or self._before))
             header = _HEADER.pack(_FORMAT, end_gtid is not None, self._run_index, self._salt, nonce, at_ms, *gtids)
             records.append(header + self._cipher.encrypt(nonce, events[offset : offset + EVENT_BYTES_MAX], header))
             self._run_index += 1
         if after is not None:
-            self._run_index, self._before = 0, after
+            self._run_index = 0
+            self._before = after
         return records
 
 
@@ -131,7 +133,8 @@ class Decoder:
         self._keys = keys
         self._start_after = start_after
         self._spool = spool
-        self._salt, self._cipher = b"", AESGCM(bytes(32))
+        self._salt = b""
+        self._cipher = AESGCM(bytes(32))
         self.is_verified = False
         """Whether `start_after` is known to be a durable transaction."""
         self._is_skipping = True
@@ -176,7 +179,8 @@ class Decoder:
     def _decrypt(self, record: bytes) -> bytes:
         salt, nonce = _HEADER.unpack_from(record)[3:5]
         if salt != self._salt:
-            self._salt, self._cipher = salt, AESGCM(self._keys.derive("log", salt))
+            self._cipher = AESGCM(self._keys.derive("log", salt))
+            self._salt = salt
         try:
             return self._cipher.decrypt(nonce, record[_HEADER.size :], record[: _HEADER.size])
         except InvalidTag:
@@ -265,7 +269,8 @@ class TransactionLog:
         ) as client:
             while True:
                 with contextlib.suppress(volumes.NodeUnavailableError):
-                    now_ms, nodes = self.now_ms(), client.node_client
+                    now_ms = self.now_ms()
+                    nodes = client.node_client
                     epoch, durable_lsn = await client.fetch_durable_point()
                     lsn, _ = await self.search(nodes, epoch, durable_lsn, Gtid(0, 0, sequence))
                     if lsn == durable_lsn:
@@ -293,14 +298,16 @@ class TransactionLog:
             return durable_lsn, await self._read_snapshot_gtid(durable_lsn)
         if high_header.last and (gtid is None or high_header.after.sequence <= gtid.sequence):
             return durable_lsn, high_header.after
-        low, high = 0, durable_lsn  # `high_header` is at `high`; no record up to `low` has a later transaction
+        low = 0
+        high = durable_lsn  # `high_header` is at `high`; no record up to `low` has a later transaction
         while gtid is not None and high_header.before.sequence > gtid.sequence and high - low > 1:
             middle = (low + high) // 2
             probe = await read_header(middle)
             if probe is None or probe.after.sequence <= gtid.sequence:
                 low = middle
             else:
-                high, high_header = middle, probe
+                high = middle
+                high_header = probe
         return high - high_header.run_index - 1, high_header.before
 
     async def _read_snapshot_gtid(self, lsn: int) -> Gtid:

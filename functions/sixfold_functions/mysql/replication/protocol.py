@@ -25,8 +25,13 @@ CAPABILITIES = 0x1 | 0x200 | 0x2000 | 0x8000 | 0x80000
 CLIENT_SSL = 0x800
 NATIVE_PASSWORD = b"mysql_native_password"
 UTF8MB4 = 45
-COM_QUIT, COM_QUERY, COM_BINLOG_DUMP, COM_REGISTER_SLAVE = 0x01, 0x03, 0x12, 0x15
-OK, EOF, ERR = 0x00, 0xFE, 0xFF
+COM_QUIT = 0x01
+COM_QUERY = 0x03
+COM_BINLOG_DUMP = 0x12
+COM_REGISTER_SLAVE = 0x15
+OK = 0x00
+EOF = 0xFE
+ERR = 0xFF
 
 Row = list[bytes | None]
 
@@ -54,7 +59,8 @@ class Connection:
         try:
             while not parts or len(parts[-1]) == PACKET_BYTES_MAX:
                 head = await self._reader.readexactly(4)
-                length, self._sequence = int.from_bytes(head[:3], "little"), head[3] + 1
+                length = int.from_bytes(head[:3], "little")
+                self._sequence = head[3] + 1
                 _check_size(length + len(parts) * PACKET_BYTES_MAX, self._payload_bytes_max)
                 parts.append(await self._reader.readexactly(length))
         except (asyncio.IncompleteReadError, OSError) as error:
@@ -77,7 +83,8 @@ class Connection:
 
     def send(self, *payloads: bytes, first: bool = False) -> None:
         """Queues `payloads` as packets. With `first`, they start a new command: sequence numbers start at 0."""
-        sequence, packets = 0 if first else self._sequence, []
+        sequence = 0 if first else self._sequence
+        packets = []
         for payload in payloads:
             for offset in range(0, len(payload) + 1, PACKET_BYTES_MAX):
                 packets.append(build_packet(payload[offset : offset + PACKET_BYTES_MAX], sequence))
@@ -119,7 +126,8 @@ class Connection:
 
     async def query(self, statement: str) -> list[dict[str, str]]:
         """Runs one statement with a small result. Returns its rows as text, with "" for NULL. Raises SqlError."""
-        names, rows = await self.start_query(statement), []
+        names = await self.start_query(statement)
+        rows = []
         while names and (row := await self.read_row()) is not None:
             rows.append({name: (value or b"").decode(errors="replace") for name, value in zip(names, row, strict=True)})
         return rows
@@ -143,9 +151,12 @@ class PacketParser:
 
     def feed(self, data: bytes) -> list[bytes]:
         """Adds `data`, and returns the payloads that are complete now. Raises ProtocolError if one is too long."""
-        buffer, parts = self._buffer, self._parts
+        buffer = self._buffer
+        parts = self._parts
         buffer += data
-        payloads, offset, size = [], 0, len(buffer)
+        payloads = []
+        offset = 0
+        size = len(buffer)
         while size >= offset + 4:
             length = buffer[offset] | buffer[offset + 1] << 8 | buffer[offset + 2] << 16
             end = offset + 4 + length

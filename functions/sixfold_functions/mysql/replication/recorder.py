@@ -71,7 +71,8 @@ class BinlogAssembler:
         if len(packet) < 3 + HEADER.size or packet[0] != protocol.OK or packet[1] != _SEMI_SYNC:
             protocol.raise_if_error(packet)
             raise ProtocolError("the primary has ended its semi-synchronous binlog stream")
-        event, kind = packet[3:], packet[7]
+        event = packet[3:]
+        kind = packet[7]
         self._is_ack_requested |= bool(packet[2] & 1)
         if kind == binlog.FORMAT_DESCRIPTION and event[-binlog.CHECKSUM_BYTES - 1] != 1:
             raise DatabaseError("expected a binlog with checksums, found a file without; set binlog_checksum=CRC32")
@@ -99,7 +100,8 @@ class BinlogAssembler:
             self._is_ack_requested = False
 
     def _start_transaction(self, event: bytes) -> None:
-        gtid, last = binlog.parse_gtid_event(event), self._gtid
+        gtid = binlog.parse_gtid_event(event)
+        last = self._gtid
         if self._open_gtid is not None:
             raise DatabaseError(f"transaction {gtid} begins before {self._open_gtid} has ended; it cannot be recorded")
         if gtid.sequence <= last.sequence or (last.sequence and gtid.domain != last.domain):
@@ -107,7 +109,8 @@ class BinlogAssembler:
                 f"expected a transaction after {last} in the same replication domain, found {gtid}; keep "
                 "gtid_strict_mode on, and do not set gtid_domain_id"
             )
-        self._open_gtid, self._standalone = gtid, binlog.is_standalone(event)
+        self._open_gtid = gtid
+        self._standalone = binlog.is_standalone(event)
         self._events += event
 
     def pop_ready(self) -> tuple[bytes, Gtid | None, bytes]:
@@ -118,7 +121,8 @@ class BinlogAssembler:
         size = self._complete_bytes or (len(self._events) if self.is_full else 0)
         ready = bytes(self._events[:size]), self._gtid if self._complete_bytes else None, self._acknowledgement
         del self._events[:size]
-        self._complete_bytes, self._acknowledgement = 0, b""
+        self._complete_bytes = 0
+        self._acknowledgement = b""
         return ready
 
 
@@ -137,7 +141,8 @@ class BinlogReceiver(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._waiter: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._file, self._descriptor = b"", -1
+        self._file = b""
+        self._descriptor = -1
         self.error: DatabaseError | None = None
         """Why the stream has ended."""
 
@@ -258,7 +263,8 @@ class Recorder:
         )
         primary.send(struct.pack("<BI3xH8x", protocol.COM_REGISTER_SLAVE, SERVER_ID, 0), first=True)
         await primary.read_packet()
-        assembler, encoder = BinlogAssembler(self.gtid), log.Encoder(self._keys, self.gtid)
+        assembler = BinlogAssembler(self.gtid)
+        encoder = log.Encoder(self._keys, self.gtid)
         with contextlib.closing(BinlogReceiver(assembler, binlog_directory)) as receiver:
             primary.set_receiver(receiver)
             primary.send(struct.pack("<BIHI", protocol.COM_BINLOG_DUMP, 4, 0, SERVER_ID), first=True)

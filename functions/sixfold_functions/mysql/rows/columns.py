@@ -168,7 +168,9 @@ def build_decimal_reader(precision: int, scale: int) -> Reader:
     sign = 1 << (8 * size - 1)
 
     def read(data: bytes, offset: int) -> tuple[str, int]:
-        packed, remaining_bits, digits = int.from_bytes(data[offset : offset + size]), 8 * size, ""
+        packed = int.from_bytes(data[offset : offset + size])
+        remaining_bits = 8 * size
+        digits = ""
         minus, packed = ("", packed ^ sign) if packed & sign else ("-", packed ^ (sign - 1))
         for count in groups:
             remaining_bits -= 8 * _DIGIT_BYTES[count]
@@ -204,7 +206,8 @@ def build_temporal_reader(kind: ColumnKind, places: int) -> Reader:
     fraction_bytes = (places + 1) // 2
     size = {ColumnKind.DATETIME: 5, ColumnKind.TIMESTAMP: 4, ColumnKind.TIME: 3}[kind] + fraction_bytes
     zero = 0 if kind is ColumnKind.TIMESTAMP else 1 << (8 * size - 1)
-    second, unit = 1 << 8 * fraction_bytes, 100 ** (3 - fraction_bytes)
+    second = 1 << 8 * fraction_bytes
+    unit = 100 ** (3 - fraction_bytes)
 
     def read(data: bytes, offset: int) -> tuple[int | None, int]:
         packed = int.from_bytes(data[offset : offset + size]) - zero  # the sign of a TIME applies to its fraction too

@@ -26,8 +26,15 @@ from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.rows.columns import ColumnKind, RowError, UnreadableText
 from sixfold_functions.mysql.rows.tables import Row, Table
 
-CREATE, UPDATE, DELETE, READ, TRUNCATE = "c", "u", "d", "r", "t"
-STREAMED, FIRST, MIDDLE, LAST = "false", "first", "true", "last"
+CREATE = "c"
+UPDATE = "u"
+DELETE = "d"
+READ = "r"
+TRUNCATE = "t"
+STREAMED = "false"
+FIRST = "first"
+MIDDLE = "true"
+LAST = "last"
 """The values of `source.snapshot`."""
 _TYPES: dict[ColumnKind, tuple[Any, str]] = {
     ColumnKind.INTEGER: ("long", "int"),
@@ -207,11 +214,13 @@ class Envelope:
             name = re.sub("^__+", "_", name)
             return f"{name}_" if keyword.iskeyword(name) or name in _RESERVED_IN_CLASS else name
 
-        lines, python = [], _make_unique({name: to_python_name(name) for name in self._names.values()})
+        lines = []
+        python = _make_unique({name: to_python_name(name) for name in self._names.values()})
         for column, name in self._names.items():
             default = "None" if python[name] == name else f'msgspec.field(default=None, name="{name}")'
             lines.append(f"    {python[name]}: {self._types[column][1]} | None = {default}")
-        fields, topic = "\n".join(lines), self._subscription.topic
+        fields = "\n".join(lines)
+        topic = self._subscription.topic
         imports = "import datetime\n" if "datetime." in fields else ""
         return _MODULE.format(imports=imports, fields=fields, topic=topic, name=_to_avro_name(topic).lower())
 
@@ -231,8 +240,10 @@ class Envelope:
         return list(self._records(change, now_ms))
 
     def _records(self, change: RowChange, now_ms: int) -> Iterator[NewRecord]:
-        before, after = self._to_datum(change.before), self._to_datum(change.after)
-        old_key, new_key = self._encode_key(before), self._encode_key(after)
+        before = self._to_datum(change.before)
+        after = self._to_datum(change.after)
+        old_key = self._encode_key(before)
+        new_key = self._encode_key(after)
         event_id = f"{change.gtid}:{'' if change.snapshot == STREAMED else READ}{change.number}"
         op = change.op
         if op == DELETE or (op == UPDATE and old_key != new_key):
@@ -240,7 +251,8 @@ class Envelope:
             yield self._new_record(change, event_id if op == DELETE else f"{event_id}:delete", old_key, value)
             if old_key is not None:
                 yield self._new_record(change, f"{event_id}:tombstone", old_key, None)
-            op, before = CREATE, None
+            op = CREATE
+            before = None
         if change.op != DELETE:
             yield self._new_record(change, event_id, new_key, self._encode_value(change, op, before, after, now_ms))
 

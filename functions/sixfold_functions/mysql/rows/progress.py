@@ -20,7 +20,8 @@ async def load(process: Process, database: DatabaseDefined) -> list[TableProgres
     """Returns how far the changes of each subscribed table of `database` are published. Raises BusError."""
     if not database.rows:
         return []
-    bus, spec = process.require_bus(), build_checkpoint_topic(database.name)
+    bus = process.require_bus()
+    spec = build_checkpoint_topic(database.name)
     await bus.create_topics([spec])
     partition = TopicPartition(spec.name, 0)
     stored: dict[tuple[str, int], TableProgress] = {}
@@ -37,6 +38,7 @@ async def load(process: Process, database: DatabaseDefined) -> list[TableProgres
 
 async def store(process: Process, name: str, tables: Iterable[TableProgress]) -> None:
     """Stores how far the row changes of each table of the database `name` have been published. Raises BusError."""
-    event, topic = DatabaseRowsPublished(database=name, tables=list(tables)), build_checkpoint_topic(name).name
+    event = DatabaseRowsPublished(database=name, tables=list(tables))
+    topic = build_checkpoint_topic(name).name
     record = publisher.create_record(event, source=f"/mysql/{name}", clock=process.clock, topic=topic)
     await process.require_bus().publish([record])

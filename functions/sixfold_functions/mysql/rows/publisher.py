@@ -68,7 +68,9 @@ class _Subscriber:
         self.subscription = subscription
         self.spec = spec
         self.gtid = None if stored.gtid is None else binlog.parse_gtid(stored.gtid)
-        self.snapshot_ms, self.published, self.rejected = stored.snapshot_ms, stored.published, stored.rejected
+        self.snapshot_ms = stored.snapshot_ms
+        self.published = stored.published
+        self.rejected = stored.rejected
         self.incomplete_since = stored.incomplete_since
         self.error = ""
         self.envelopes: dict[Table, Envelope] = {}
@@ -121,15 +123,18 @@ class Publisher:
         self._subscribers: dict[Name, _Subscriber] = {}
         self._pending_records: list[NewRecord] = []
         self._pending_bytes = 0
-        self._send_lock, self._checkpoint_lock = asyncio.Lock(), asyncio.Lock()
-        self._has_records, self._has_progress = asyncio.Event(), asyncio.Event()
+        self._send_lock = asyncio.Lock()
+        self._checkpoint_lock = asyncio.Lock()
+        self._has_records = asyncio.Event()
+        self._has_progress = asyncio.Event()
         self._is_broken = False
         """Whether a send failed, so that the bus may lack records. No checkpoint may be stored after that."""
         self._logger = structlog.get_logger().bind(database=database.name)
 
     async def run(self) -> None:
         """Runs until the process stops. Raises SixfoldError or OSError, and cannot be used afterwards."""
-        bus, subscriptions = self._process.require_bus(), self._database.rows
+        bus = self._process.require_bus()
+        subscriptions = self._database.rows
         existing = await bus.topics(
             [topics.REJECTED_ROWS.name, *(subscription.topic for subscription in subscriptions)]
         )
@@ -167,7 +172,9 @@ class Publisher:
             await self._follow(until=gtid)
             if subscriber.error:
                 await self._reject(subscriber, gtid, f"changes before this snapshot are missing: {subscriber.error}")
-            subscriber.gtid, subscriber.error, subscriber.incomplete_since = gtid, "", ""
+            subscriber.gtid = gtid
+            subscriber.error = ""
+            subscriber.incomplete_since = ""
             await self._write_checkpoint()
             await self._publish_rows(subscriber, definition.table, catalog.read_rows(primary, definition), gtid)
         subscriber.snapshot_ms = subscriber.subscription.snapshot_ms
@@ -175,7 +182,9 @@ class Publisher:
 
     async def _publish_rows(self, subscriber: _Subscriber, table: Table, rows: AsyncIterator[Row], gtid: Gtid) -> None:
         """Publishes a snapshot's rows, and marks its last event. Each row waits for the next one that is not rejected."""
-        subscriber.table, number, at_ms = table, 0, self._log.now_ms()
+        subscriber.table = table
+        number = 0
+        at_ms = self._log.now_ms()
         last = RowChange(envelope.TRUNCATE, None, None, gtid, 0, at_ms)  # for an empty table
         last_records: list[NewRecord] = []
         async for row in rows:
@@ -183,7 +192,8 @@ class Publisher:
             change = RowChange(envelope.READ, None, row, gtid, number, at_ms, position)
             if records := await self._encode(subscriber, table, change):
                 await self._publish(subscriber, last_records)
-                last, last_records = change, records
+                last = change
+                last_records = records
             number += 1
         if last_records or not subscriber.spec.cleanup.is_compacted:
             last_records = await self._encode(subscriber, table, last._replace(snapshot=envelope.LAST))
@@ -215,7 +225,8 @@ class Publisher:
         """Publishes row changes from the log, up to the transaction `until` or until no table is published any more."""
         rewind = 0
         while (positions := self._list_positions()) and (until is None or positions[0].sequence < until.sequence):
-            start, is_first = positions[0], False
+            start = positions[0]
+            is_first = False
             if rewind:
                 target_sequence = max(start.sequence - rewind, 0)
                 _, start = await self._log.find(start._replace(sequence=target_sequence))
@@ -272,7 +283,8 @@ class Publisher:
     async def _publish_all(
         self, pending_subscribers: dict[Name, _Subscriber], transaction: transactions.Transaction
     ) -> None:
-        gtid, numbers = transaction.gtid, dict.fromkeys(pending_subscribers, 0)
+        gtid = transaction.gtid
+        numbers = dict.fromkeys(pending_subscribers, 0)
         for name, change in _decode_changes(pending_subscribers, transaction.events):
             subscriber = pending_subscribers[name]
             if subscriber.error:
@@ -306,7 +318,9 @@ class Publisher:
             table = subscriber.table or table
         if table not in subscriber.envelopes:
             subscriber.envelopes[table] = await self._register_envelope(subscriber.subscription, table)
-        subscriber.table, table_envelope, spec = table, subscriber.envelopes[table], subscriber.spec
+        subscriber.table = table
+        table_envelope = subscriber.envelopes[table]
+        spec = subscriber.spec
         try:
             records = table_envelope.records(change, clocks.now_ms(self._process.clock))
             if (size := max(map(_estimate_size, records))) > spec.record_bytes_max:
@@ -320,7 +334,8 @@ class Publisher:
 
     async def _register_envelope(self, subscription: RowSubscription, table: Table) -> Envelope:
         """Makes the schemas of a table known to readers: in the schema registry, or else on the bus."""
-        process, table_envelope = self._process, Envelope(self._database.name, subscription, table)
+        process = self._process
+        table_envelope = Envelope(self._database.name, subscription, table)
         settings = registry_settings.from_environment(os.environ)
         for part, schema in table_envelope.schemas.items():
             if settings.urls:
@@ -338,7 +353,8 @@ class Publisher:
                             f"columns with another type: {', '.join(names) or 'none'}. {error}"
                         ) from error
             else:
-                schema_id, text = avro.fingerprint(schema), canonical.to_text(schema)
+                schema_id = avro.fingerprint(schema)
+                text = canonical.to_text(schema)
                 event = SchemaAnnounced(
                     guid=str(canonical.compute_guid(text)),
                     schema_id=schema_id,
@@ -353,7 +369,8 @@ class Publisher:
         return table_envelope
 
     async def _reject(self, subscriber: _Subscriber, gtid: Gtid, reason: str, row_key: str = "") -> None:
-        database, topic = self._database.name, subscriber.subscription.topic
+        database = self._database.name
+        topic = subscriber.subscription.topic
         event = DatabaseRowRejected(
             database=database, topic=topic, gtid=str(gtid), row_key=row_key[:_KEY_CHARS_MAX], reason=reason
         )

@@ -16,15 +16,20 @@ from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.rows import columns
 from sixfold_functions.mysql.rows.tables import Name
 
-_EXECUTE_LOAD, _QUERY_COMPRESSED = 18, 165
+_EXECUTE_LOAD = 18
+_QUERY_COMPRESSED = 165
 EVENTS = (binlog.QUERY, _EXECUTE_LOAD, _QUERY_COMPRESSED)
 """Types of binlog events with a statement."""
 OWN_SCHEMA = "sixfold"
 """Sixfold's own statements read the tables of users, and write only to this schema."""
 _CHARS_MAX = 1 << 20
-_SQL_MODE, _CATALOG, _CHARSET = 1, 6, 4
+_SQL_MODE = 1
+_CATALOG = 6
+_CHARSET = 4
 _STATUS_BYTES = {0: 4, _SQL_MODE: 8, 3: 4, _CHARSET: 6}
-_ANSI_QUOTES, _MSSQL, _NO_BACKSLASH_ESCAPES = 1 << 2, 1 << 10, 1 << 20
+_ANSI_QUOTES = 1 << 2
+_MSSQL = 1 << 10
+_NO_BACKSLASH_ESCAPES = 1 << 20
 _DIALECTS = sum(1 << bit for bit in range(8, 19)) | _NO_BACKSLASH_ESCAPES | 1 << 32
 """The SQL modes from POSTGRESQL to ANSI, and EMPTY_STRING_IS_NULL."""
 
@@ -185,7 +190,8 @@ class Statement:
         keywords = [token.upper() for token in tokens]
         while keywords[:2] == ["SET", "STATEMENT"] and "FOR" in keywords:
             start = keywords.index("FOR") + 1
-            tokens, keywords = tokens[start:], keywords[start:]
+            tokens = tokens[start:]
+            keywords = keywords[start:]
         return tokens
 
 
@@ -196,7 +202,8 @@ def unquote(token: str) -> str:
 
 def _parse_status(data: bytes) -> dict[int, bytes]:
     """Returns the first status variables of a statement by their codes. They include the SQL mode and the character set."""
-    variables, offset = {}, 0
+    variables = {}
+    offset = 0
     while offset < len(data) and (data[offset] in _STATUS_BYTES or data[offset] == _CATALOG):
         code = data[offset]
         end = offset + 1 + (1 + data[offset + 1] if code == _CATALOG else _STATUS_BYTES[code])

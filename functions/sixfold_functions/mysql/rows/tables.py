@@ -17,7 +17,9 @@ from sixfold_functions.mysql.rows import columns
 from sixfold_functions.mysql.rows.columns import ColumnKind, Reader, RowError
 
 TABLE_MAP = 19
-_INSERTS, _UPDATES, _DELETES = (23, 166), (24, 167), (25, 168)
+_INSERTS = (23, 166)
+_UPDATES = (24, 167)
+_DELETES = (25, 168)
 """Types of events with rows: plain and compressed."""
 ROW_EVENTS = frozenset((*_INSERTS, *_UPDATES, *_DELETES))
 TABLE_ID = slice(binlog.HEADER.size, binlog.HEADER.size + 6)
@@ -26,8 +28,20 @@ _BODY = slice(binlog.HEADER.size + 8, -binlog.CHECKSUM_BYTES)
 
 # Types of columns.
 _INTEGER_BYTES = {1: 1, 2: 2, 9: 3, 3: 4, 8: 8}
-_FLOAT, _DOUBLE, _DATE, _YEAR, _VARCHAR, _BIT, _BLOB_COMPRESSED, _VARCHAR_COMPRESSED = 4, 5, 10, 13, 15, 16, 140, 141
-_DECIMAL, _ENUM, _SET, _BLOB, _CHAR, _GEOMETRY = 246, 247, 248, 252, 254, 255
+_FLOAT = 4
+_DOUBLE = 5
+_DATE = 10
+_YEAR = 13
+_VARCHAR = 15
+_BIT = 16
+_BLOB_COMPRESSED = 140
+_VARCHAR_COMPRESSED = 141
+_DECIMAL = 246
+_ENUM = 247
+_SET = 248
+_BLOB = 252
+_CHAR = 254
+_GEOMETRY = 255
 _TEMPORAL = {17: ColumnKind.TIMESTAMP, 18: ColumnKind.DATETIME, 19: ColumnKind.TIME}
 _WITH_SIGN = (*_INTEGER_BYTES, _FLOAT, _DOUBLE, _YEAR, _DECIMAL)
 _WITH_COLLATION = (_VARCHAR, _VARCHAR_COMPRESSED, _BLOB, _BLOB_COMPRESSED, _CHAR, _GEOMETRY)
@@ -37,8 +51,14 @@ _DETAIL_BYTES = {
 }
 
 # Optional fields of a table map.
-_SIGNS, _NAMES, _SET_MEMBERS, _ENUM_MEMBERS, _KEY, _KEY_WITH_PREFIXES = 1, 4, 5, 6, 8, 9
-_TEXT_COLLATIONS, _MEMBER_COLLATIONS = 2, 10
+_SIGNS = 1
+_NAMES = 4
+_SET_MEMBERS = 5
+_ENUM_MEMBERS = 6
+_KEY = 8
+_KEY_WITH_PREFIXES = 9
+_TEXT_COLLATIONS = 2
+_MEMBER_COLLATIONS = 10
 """Fields with a default collation and its exceptions. The field with the next number lists each column's collation."""
 
 _HIDDEN = re.compile(r"DB_ROW_HASH_\d+")
@@ -76,7 +96,8 @@ def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
 
 
 def _read_numbers(data: bytes) -> list[int]:
-    numbers, offset = [], 0
+    numbers = []
+    offset = 0
     while offset < len(data):
         number, offset = read_length(data, offset)
         numbers.append(number)
@@ -136,7 +157,9 @@ class _TableMap:
         return {index: exceptions.get(position, default) for position, index in enumerate(indexes)}
 
     def _read_members(self, field: int, code: int) -> dict[int, list[str]]:
-        members_by_index, data, offset = {}, self._fields.get(field, b""), 0
+        members_by_index = {}
+        data = self._fields.get(field, b"")
+        offset = 0
         for index in self._find_indexes_of_types(code):
             count, offset = read_length(data, offset)
             members, offset = _read_strings(data, offset, count)
@@ -151,7 +174,8 @@ class _TableMap:
 
     def describe_column(self, index: int) -> tuple[ColumnKind, Reader]:
         """Returns the type of a column, and the reader of its values. Raises RowError."""
-        code, detail = self._types[index], self._details[index]
+        code = self._types[index]
+        detail = self._details[index]
         if code in _INTEGER_BYTES:
             return ColumnKind.INTEGER, columns.build_integer_reader(
                 _INTEGER_BYTES[code], signed=index not in self._unsigned
@@ -214,9 +238,11 @@ class RowReader:
 
         The old row is None for an insert. The new row is None for a delete.
         """
-        data, kind = event[_BODY], event[4]
+        data = event[_BODY]
+        kind = event[4]
         count, offset = read_length(data, 0)
-        size, all_columns = (count + 7) // 8, (1 << count) - 1
+        size = (count + 7) // 8
+        all_columns = (1 << count) - 1
         for _ in range(2 if kind in _UPDATES else 1):
             if int.from_bytes(data[offset : offset + size], "little") & all_columns != all_columns:
                 raise RowError("expected all columns of a row in the binlog, found some; set binlog_row_image=FULL")

@@ -101,7 +101,9 @@ class TransactionAssembler:
         self._new_spool = functools.partial(Spool, keys, directory)
         self._spool = self._new_spool()
         self._prepared: dict[str, Spool] = {}
-        self._gtid, self._is_standalone, self._xid = START, False, ""
+        self._gtid = START
+        self._is_standalone = False
+        self._xid = ""
         self._subscribed_table_ids: set[bytes] = set()
         """Ids of the tables whose rows are kept."""
 
@@ -113,8 +115,10 @@ class TransactionAssembler:
         kind = event[4]
         if kind == binlog.GTID:
             self._spool.close()
-            self._spool, self._subscribed_table_ids = self._new_spool(), set()
-            self._gtid, self._is_standalone = binlog.parse_gtid_event(event), binlog.is_standalone(event)
+            self._spool = self._new_spool()
+            self._subscribed_table_ids = set()
+            self._gtid = binlog.parse_gtid_event(event)
+            self._is_standalone = binlog.is_standalone(event)
             return None
         if kind == tables.TABLE_MAP and tables.parse_table_name(event) in self._names:
             self._subscribed_table_ids.add(event[tables.TABLE_ID])

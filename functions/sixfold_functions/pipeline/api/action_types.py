@@ -107,7 +107,8 @@ def format_type_id(type_id: Mapping[str, str]) -> str:
 
 def format_advice(type_id: Mapping[str, str]) -> str:
     """Returns what follows AWS's message about an unknown type; empty if AWS does not have the provider either."""
-    provider, category = type_id["provider"], type_id["category"]
+    provider = type_id["provider"]
+    category = type_id["category"]
     if provider not in _UNSUPPORTED_PROVIDERS.split():
         return ""
     providers = ", ".join(kind.id["provider"] for kind in BUILT_IN_TYPES.values() if kind.id["category"] == category)

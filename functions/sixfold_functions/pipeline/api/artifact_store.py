@@ -137,7 +137,8 @@ class _ArtifactStore:
         job_run = find_job(await client.read_history(self._process), request.scope["principal"].name)
         if job_run is None or job_run[1].status != IN_PROGRESS:
             raise AwsError("ExpiredToken", "The job has ended, and its credentials with it")
-        (execution, run), name = job_run, request.path_params["name"]
+        (execution, run) = job_run
+        name = request.path_params["name"]
         is_read = request.method in ("GET", "HEAD")
         action = execution.get_action(run)
         allowed = [artifact.name for artifact in (action.input_artifacts if is_read else action.output_artifacts)]
@@ -179,7 +180,8 @@ class _ArtifactStore:
 
     async def _handle_multipart(self, request: Request, owner: Owner, target: Path) -> Response:
         """Handles a request of an S3 multipart upload to the file `target`. A new upload replaces an older one."""
-        query, key = request.query_params, f"{target.parent.name}/{target.name}"
+        query = request.query_params
+        key = f"{target.parent.name}/{target.name}"
         uploads = target.with_name(f"{target.name}.parts")
         if "uploads" in query:
             await asyncio.to_thread(shutil.rmtree, uploads, ignore_errors=True)

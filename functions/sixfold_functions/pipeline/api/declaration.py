@@ -19,7 +19,9 @@ from sixfold_functions.pipeline.catalog import ActionType, Catalog, Document
 from sixfold_functions.pipeline.work import REFERENCE
 from sixfold_functions.shared.aws.members import check_exclusive
 
-STAGES_MIN, STAGES_MAX, ACTIONS_MAX = 2, 50, 100
+STAGES_MIN = 2
+STAGES_MAX = 50
+ACTIONS_MAX = 100
 _STRUCTURE, _STAGE, _ACTION = (
     f"Invalid{subject}Exception" for subject in ("Structure", "StageDeclaration", "ActionDeclaration")
 )
@@ -56,14 +58,13 @@ def extract_secrets(pipeline: Document, catalog: Catalog, stored: Mapping[str, s
     secrets = {}
     for stage in pipeline["stages"]:
         for action in stage["actions"]:
-            configuration, kind = action["configuration"], action_types.find(catalog, action["actionTypeId"])
+            configuration = action["configuration"]
+            kind = action_types.find(catalog, action["actionTypeId"])
             assert kind is not None, "`check` rejects an unknown type"
             hidden = {setting.name for setting in kind.properties if setting.secret}
             for key in hidden & configuration.keys():
-                name, value = (
-                    format_secret_name(stage["name"], action["name"], action["actionTypeId"], key),
-                    configuration[key],
-                )
+                name = format_secret_name(stage["name"], action["name"], action["actionTypeId"], key)
+                value = configuration[key]
                 configuration[key] = MASK
                 if action["actionTypeId"]["owner"] != "Custom":
                     continue
@@ -123,7 +124,8 @@ def _check_stages(stages: list[Document]) -> None:
         raise AwsError("LimitExceededException", f"Pipeline has {len(stages)} stages; the limit is {STAGES_MAX}")
     _require_unique(_STAGE, "Stage name '{}' is used more than once", _get_names(stages))
     for stage in stages:
-        name, actions = stage["name"], stage["actions"]
+        name = stage["name"]
+        actions = stage["actions"]
         if not 1 <= len(actions) <= ACTIONS_MAX:
             raise AwsError(_STAGE, f"Stage '{name}' has {len(actions)} actions; expected 1 to {ACTIONS_MAX}")
         _require_unique(

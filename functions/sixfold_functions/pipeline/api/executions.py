@@ -61,7 +61,8 @@ async def _build_trigger(
 
 
 async def _start(request: CodePipelineRequest) -> Result:
-    parameters, name = request.parameters, request.parameters["name"]
+    parameters = request.parameters
+    name = request.parameters["name"]
     names = [variable["name"] for variable in parameters.get("variables", ())]
     if len(set(names)) < len(names):
         raise AwsError("ValidationException", "A variable has several values; give one for each")
@@ -96,7 +97,8 @@ def _require_action(request: CodePipelineRequest, stages: list[Stage]) -> Action
 
 
 async def _put_revision(request: CodePipelineRequest) -> Result:
-    parameters, revision = request.parameters, request.parameters["actionRevision"]
+    parameters = request.parameters
+    revision = request.parameters["actionRevision"]
     pipeline = await request.require_pipeline(
         parameters["pipelineName"], parameters["stageName"], parameters["actionName"]
     )
@@ -118,8 +120,11 @@ async def _put_revision(request: CodePipelineRequest) -> Result:
 
 
 async def _put_approval(request: CodePipelineRequest) -> Result:
-    parameters, result = request.parameters, request.parameters["result"]
-    stage, name, token = parameters["stageName"], parameters["actionName"], parameters["token"]
+    parameters = request.parameters
+    result = request.parameters["result"]
+    stage = parameters["stageName"]
+    name = parameters["actionName"]
+    token = parameters["token"]
     pipeline = await request.require_pipeline(parameters["pipelineName"], stage, name)
     pipeline_id = request.catalog.get_id(pipeline.name)
     matches = (await client.read_history(request.process)).search(token)

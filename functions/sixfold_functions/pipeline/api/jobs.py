@@ -47,7 +47,8 @@ async def build_job_data(process: Process, execution: Execution, run: Run, regio
     """
     assert run.job is not None, f"run {run.id} has no job"
     action = execution.get_action(run)
-    type_id, stored = msgspec.to_builtins(action.action_type_id), secret_files.read(process, execution.pipeline_id)
+    type_id = msgspec.to_builtins(action.action_type_id)
+    stored = secret_files.read(process, execution.pipeline_id)
     configuration = dict(run.configuration)
     for key in [key for key, value in configuration.items() if value == secret_files.MASK]:
         configuration[key] = stored.get(
@@ -88,11 +89,9 @@ def _open_deliveries(_process: Process) -> dict[str, float]:
 
 
 async def _poll(request: CodePipelineRequest) -> Result:
-    process, type_id, query = (
-        request.process,
-        request.parameters["actionTypeId"],
-        request.parameters.get("queryParam", {}),
-    )
+    process = request.process
+    type_id = request.parameters["actionTypeId"]
+    query = request.parameters.get("queryParam", {})
     key = action_types.to_key(type_id)
     await request.authorize_resource(f"actiontype:{key}")
     kind = request.catalog[catalog.ACTION_TYPES].get(key)
@@ -104,7 +103,8 @@ async def _poll(request: CodePipelineRequest) -> Result:
     queryable = [setting.name for setting in kind.properties if setting.queryable]
     if list(query) != queryable:
         raise AwsError("ValidationException", f"Expected a queryParam with the keys {queryable}, found {list(query)}")
-    history, delivered = await client.read_history(process), await process.resources.get(_open_deliveries)
+    history = await client.read_history(process)
+    delivered = await process.resources.get(_open_deliveries)
     now_s = process.clock.monotonic()
     for job in [job for job, at_s in delivered.items() if now_s - at_s >= REDELIVERY_S]:
         del delivered[job]
@@ -178,7 +178,8 @@ async def _report(request: CodePipelineRequest, execution: Execution, run: Run, 
 
 async def _acknowledge(request: CodePipelineRequest) -> Result:
     execution, run = await _require_job(request)
-    job, nonce = request.parameters["jobId"], request.parameters["nonce"]
+    job = request.parameters["jobId"]
+    nonce = request.parameters["nonce"]
     if not hmac.compare_digest(
         nonce.encode(), (await _create_nonce(request.process, job, nonce[:_SALT_CHARS])).encode()
     ):
@@ -195,8 +196,10 @@ async def _get_details(request: CodePipelineRequest) -> Result:
 
 async def _succeed(request: CodePipelineRequest) -> Result:
     check_exclusive(request.parameters, "outputVariables", "continuationToken")
-    (execution, run), parameters = await _require_job(request, "'"), request.parameters
-    variables, details = parameters.get("outputVariables", {}), parameters.get("executionDetails", {})
+    (execution, run) = await _require_job(request, "'")
+    parameters = request.parameters
+    variables = parameters.get("outputVariables", {})
+    details = parameters.get("executionDetails", {})
     sizes = {name: len(f"{name}{value}".encode()) for name, value in variables.items()}
     if sum(sizes.values()) > VARIABLES_BYTES_MAX:
         listing = ", ".join(f"{name}: {size}" for name, size in sizes.items())[:2000]
@@ -233,7 +236,8 @@ async def _succeed(request: CodePipelineRequest) -> Result:
 
 
 async def _fail(request: CodePipelineRequest) -> Result:
-    (execution, run), details = await _require_job(request, "'"), request.parameters["failureDetails"]
+    (execution, run) = await _require_job(request, "'")
+    details = request.parameters["failureDetails"]
     fields = {"summary": details["message"], "external_id": details.get("externalExecutionId", "")}
     await _report(request, execution, run, model.FAILED, error_code=details["type"], **fields)
     return {}

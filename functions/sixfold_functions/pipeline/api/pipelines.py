@@ -133,7 +133,8 @@ async def _delete(request: CodePipelineRequest) -> Result:
 async def _get(request: CodePipelineRequest) -> Result:
     name = request.parameters["name"]
     current = (await request.require_pipeline(name)).version
-    entry, version = request.catalog.pipelines[name], request.parameters.get("version", current)
+    entry = request.catalog.pipelines[name]
+    version = request.parameters.get("version", current)
     version_entry = entry if version == current else request.catalog[VERSIONS].get(f"{name}/{version}")
     if version_entry is None:
         raise AwsError(

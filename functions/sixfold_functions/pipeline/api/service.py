@@ -43,7 +43,8 @@ _DECLARATIONS = {
 }
 _TOO_SHORT = "Member must have length greater than or equal to "
 _SETTING = re.compile(r"(pipeline\.stages\.\d+\.member\.actions\.\d+\.member\.configuration)\..*\.member", re.DOTALL)
-_SETTING_CHARS_MAX, _ARN_CHARS_MIN = 50_000, 37
+_SETTING_CHARS_MAX = 50_000
+_ARN_CHARS_MIN = 37
 """Limits that AWS enforces but its API model does not declare."""
 
 

@@ -48,7 +48,8 @@ def _require_execution(history: client.History, pipeline: str, execution_id: str
 
 async def _get_state(request: CodePipelineRequest) -> Result:
     declaration = await request.require_pipeline(request.parameters["name"])
-    name, entry = declaration.name, request.catalog.pipelines[declaration.name]
+    name = declaration.name
+    entry = request.catalog.pipelines[declaration.name]
     history = await client.read_history(request.process)
     pipeline = history.pipeline(name)
     executions = {
@@ -101,7 +102,8 @@ def _format_stage_state(stage: Stage, execution: Execution | None) -> Document:
     """
     if execution is None or stage.name not in execution.stages:
         return {"actionStates": [{"actionName": action.name} for action in stage.actions]}
-    state, runs = execution.stages[stage.name], execution.get_current_runs(stage.name)
+    state = execution.stages[stage.name]
+    runs = execution.get_current_runs(stage.name)
     stage_state: Document = {
         "latestExecution": _format_stage_execution(execution, state.status),
         "actionStates": [
@@ -230,7 +232,8 @@ async def _list_executions(request: CodePipelineRequest) -> Result:
 
 async def _list_runs(request: CodePipelineRequest) -> Result:
     name = (await request.require_pipeline(request.parameters["pipelineName"])).name
-    history, filters = await client.read_history(request.process), request.parameters.get("filter", {})
+    history = await client.read_history(request.process)
+    filters = request.parameters.get("filter", {})
     latest = filters.get("latestInPipelineExecution", {})
     execution_id = latest.get("pipelineExecutionId") or filters.get("pipelineExecutionId")
     lists_actions = request.call.operation == "ListActionExecutions"
@@ -291,7 +294,8 @@ def _format_run_detail(execution: Execution, run: Run, region: str) -> Document:
 
 
 async def _list_targets(request: CodePipelineRequest) -> Result:
-    run, name = request.parameters["actionExecutionId"], request.parameters.get("pipelineName")
+    run = request.parameters["actionExecutionId"]
+    name = request.parameters.get("pipelineName")
     executions = (
         execution for execution in (await client.read_history(request.process)).search(run) if execution.run(run)
     )

@@ -37,7 +37,8 @@ _PATH = "/pipeline/webhooks/{id}/trigger"
 _STEP = re.compile(r"""\.([\w-]+)|\['([^']*)'\]|\["([^"]*)"\]|\[(-?[0-9]{1,9})\]|\.\*|\[\*\]""")
 """One step of a JSONPath: a name in three spellings, an index, or all members."""
 _JSON_PATH = re.compile(rf"\$(?:{_STEP.pattern})*")
-_SECRET, _RANGE = "SecretToken", "AllowedIPRange"
+_SECRET = "SecretToken"  # noqa: S105 (the name of a field)
+_RANGE = "AllowedIPRange"
 _REQUIRED_SETTINGS = {"GITHUB_HMAC": [_SECRET], "IP": [_RANGE], "UNAUTHENTICATED": []}
 _SIGNATURES = {"sha256": "x-hub-signature-256", "sha1": "x-hub-signature"}
 
@@ -63,7 +64,8 @@ def _check(definition: WebhookDefinition) -> None:
         if not _JSON_PATH.fullmatch(rule.json_path):
             problem = f"Request contains invalid filter pattern: {rule.json_path}"
             raise AwsError("InvalidWebhookFilterPatternException", problem)
-    kind, settings = definition.authentication, definition.authentication_configuration
+    kind = definition.authentication
+    settings = definition.authentication_configuration
     try:
         if list(settings) != _REQUIRED_SETTINGS[kind]:
             raise ValueError(f"expected {_REQUIRED_SETTINGS[kind]}, found {list(settings)}")
@@ -76,7 +78,8 @@ def _check(definition: WebhookDefinition) -> None:
 
 async def _put(request: CodePipelineRequest) -> Result:
     definition = msgspec.convert(request.parameters["webhook"], WebhookDefinition)
-    name, resource = definition.name, f"webhook:{definition.name}"
+    name = definition.name
+    resource = f"webhook:{definition.name}"
     request.audit_details.update(name=name, targetPipeline=definition.target_pipeline)
     await request.authorize_resource(resource)
     await request.authorize_resource(definition.target_pipeline)  # the webhook lets its owner start it
@@ -106,7 +109,8 @@ async def _put(request: CodePipelineRequest) -> Result:
 
 async def _list(request: CodePipelineRequest) -> Result:
     await request.authorize("*")
-    size, history = request.parameters.get("MaxResults", 100), await client.read_history(request.process)
+    size = request.parameters.get("MaxResults", 100)
+    history = await client.read_history(request.process)
     page = request.build_page("webhooks", request.catalog[WEBHOOKS].items(), size=size, cursor="NextToken")
     return {**page, "webhooks": [_format_webhook(request, webhook, history) for webhook in page["webhooks"]]}
 
@@ -160,7 +164,8 @@ def routes(gateway: Gateway) -> Sequence[Route]:
 
 
 async def _receive(process: Process, request: requests.Request) -> Response:
-    pipeline_catalog, webhook_id = await catalog.read(process), request.path_params["id"].encode()
+    pipeline_catalog = await catalog.read(process)
+    webhook_id = request.path_params["id"].encode()
     entry = next(
         (
             webhook
@@ -181,7 +186,8 @@ async def _receive(process: Process, request: requests.Request) -> Response:
         payload = json.loads(body)
     except (ValueError, RecursionError):
         raise Problem(400, "expected a body in JSON; set the webhook's content type to application/json") from None
-    name, target = definition.target_pipeline, definition.target_action
+    name = definition.target_pipeline
+    target = definition.target_action
     if entry.pipeline_id in pipeline_catalog[PIPELINES]:
         name = pipeline_catalog[PIPELINES][entry.pipeline_id].declaration["name"]
     is_target = name in pipeline_catalog.declarations and entry.pipeline_id in ("", pipeline_catalog.get_id(name))
@@ -258,7 +264,8 @@ def _matches(rule: WebhookFilter, payload: object, configuration: Mapping[str, s
 
 
 def _select(value: object, step: re.Match[str]) -> list[object]:
-    name, index = step[step.lastindex or 0], step[4]
+    name = step[step.lastindex or 0]
+    index = step[4]
     if isinstance(value, dict) and index is None:
         return list(value.values()) if step.lastindex is None else [value[name]] if name in value else []
     if isinstance(value, list) and index is not None:

@@ -119,7 +119,8 @@ def _match_directories(root: Path, pattern: str, check: Check) -> list[Path]:
 
 def _walk_directories(tops: list[Path], check: Check) -> Iterator[Path]:
     """Yields `tops` and all directories below them, each once. Does not follow links."""
-    pending, visited = tops[::-1], set()
+    pending = tops[::-1]
+    visited = set()
     while pending:
         check()
         directory = pending.pop()
@@ -188,7 +189,8 @@ async def as_archive(process: Process, artifact: Artifact, archive_format: str, 
         return artifact
     with _translate_errors():
         async with open_scratch_directory(process) as scratch:
-            source, converted = scratch / "source", scratch / "converted"
+            source = scratch / "source"
+            converted = scratch / "converted"
             if artifact.format == "git":
                 await unpack(process, artifact, scratch / "work", shared=True)
                 await directories.run_in_thread(pack, scratch / "work", Selection(files=("**/*",)), source)

@@ -98,7 +98,8 @@ def _acquire_user() -> tuple[BuildUser, FileLock]:
     DIRECTORIES.mkdir(exist_ok=True)
     DIRECTORIES.chmod(0o711)
     for uid in UIDS:
-        lock, user = FileLock(DIRECTORIES / f"{uid}.lock"), BuildUser(uid, DIRECTORIES / str(uid))
+        lock = FileLock(DIRECTORIES / f"{uid}.lock")
+        user = BuildUser(uid, DIRECTORIES / str(uid))
         try:
             lock.acquire()
         except LockHeldError:

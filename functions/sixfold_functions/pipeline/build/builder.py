@@ -48,14 +48,17 @@ from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Wor
 from sixfold_functions.shared import disk_usage, process_memory, sandbox
 from sixfold_functions.shared.racing import race
 
-NETWORK_ACTION, IMAGE_ACTION, IMAGE_KEY = "sixfold:BuildNetwork", "sixfold:BuildImage", "sixfold:Image"
+NETWORK_ACTION = "sixfold:BuildNetwork"
+IMAGE_ACTION = "sixfold:BuildImage"
+IMAGE_KEY = "sixfold:Image"
 FREE_BYTES_MIN = 128 << 20
 """A build is stopped if its disk has less free space, because the system's own files may be there too."""
 VARIABLES_BYTES_MAX = 32 * 1024
 """Maximum size of all output variables of a build."""
 _MIB = 1 << 20
 _REASON_CHARS_MAX = 2000
-_MEMORY_POLL_S, _DISK_POLL_S = 0.1, 0.5
+_MEMORY_POLL_S = 0.1
+_DISK_POLL_S = 0.5
 """Minimum time between two measurements. A slow measurement is repeated less often."""
 _EXPANDED = re.compile(r"\$([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}", re.ASCII)
 _TIME_LIMIT = "TimeLimitExceeded"
@@ -164,7 +167,8 @@ class Build:
         (self._directory / _ARTIFACT).unlink(missing_ok=True)
 
     async def _run_and_report(self) -> ActionReported:
-        started_s, starts = self._process.clock.monotonic(), self.progress.starts
+        started_s = self._process.clock.monotonic()
+        starts = self.progress.starts
         try:
             variables, output_artifacts = await self._run()
         except BusError:
@@ -214,7 +218,8 @@ class Build:
                 raise
 
     async def _authorize(self) -> None:
-        work, options = self._work, self._options
+        work = self._work
+        options = self._options
         pipeline = catalog.to_arn(work.pipeline)
         if options.image:
             await permission.require(self._process, work, IMAGE_ACTION, pipeline, {IMAGE_KEY: (options.image,)})
@@ -226,7 +231,9 @@ class Build:
     async def _run_steps(
         self, user: build_user.BuildUser | None, exit_stack: contextlib.AsyncExitStack
     ) -> tuple[dict[str, str], dict[str, Artifact]]:
-        work, options, files = self._work, self._options, self._files
+        work = self._work
+        options = self._options
+        files = self._files
         # Only a sandbox can mount the repository for the build. Otherwise the working copy needs its own objects.
         shared = not (user or options.image or options.submodules)
         unpacked = asyncio.Event()
@@ -277,7 +284,9 @@ class Build:
         unpacked: asyncio.Event,
     ) -> tuple[Shell, dict[str, str]]:
         """Starts the build's shell. Returns the shell and default environment variables, which a build may override."""
-        process, work, options = self._process, self._work, self._options
+        process = self._process
+        work = self._work
+        options = self._options
         if options.image:
             # An image's shell is not trusted. It could change `.git/config` while git runs there, outside the container.
             await unpacked.wait()
@@ -336,7 +345,9 @@ class Build:
 
     def _build_reserved_variables(self) -> dict[str, str]:
         """Returns the environment variables that describe the build: its pipeline, commit, branch and so on."""
-        work, origin, inside = self._work, self._work.origin, self._isolation.inside
+        work = self._work
+        origin = self._work.origin
+        inside = self._isolation.inside
         ref, commit = (origin.ref, origin.commit) if origin else ("", "")
         revision = next((artifact.revision for artifact in self._inputs.values()), "") or commit
         project = work.action.configuration.get("ProjectName") or work.action.name
@@ -475,7 +486,8 @@ class Build:
         raise BuildError(message, _TIME_LIMIT)
 
     async def _watch(self, check: Callable[[Shell], None], interval_s: float) -> NoReturn:
-        clock, duration_s = self._process.clock, 0.0
+        clock = self._process.clock
+        duration_s = 0.0
         while True:
             await clock.sleep(min(max(interval_s, 10 * duration_s), 20 * interval_s))
             started_s = clock.monotonic()
@@ -484,7 +496,8 @@ class Build:
             duration_s = clock.monotonic() - started_s
 
     def _check_memory(self, shell: Shell) -> None:
-        members, memory_mb = shell.list_processes(), self._options.memory_mb
+        members = shell.list_processes()
+        memory_mb = self._options.memory_mb
         if len(members) > isolation.PROCESSES_MAX:
             reason = f"the build had more than {isolation.PROCESSES_MAX} processes"
             raise BuildError(f"{self._activity} was stopped: {reason}", "ProcessLimitExceeded")
@@ -530,7 +543,8 @@ class Build:
         return tests
 
     async def _pack(self, name: str, selection: Selection) -> Artifact:
-        self._activity, target = f"packing {name}", self._directory / _ARTIFACT
+        self._activity = f"packing {name}"
+        target = self._directory / _ARTIFACT
         self.progress = msgspec.structs.replace(self.progress, summary=self._activity)
         unmatched: list[str] = []
         pack = functools.partial(artifacts.pack, self._files / "work", selection, target, on_unmatched=unmatched.append)

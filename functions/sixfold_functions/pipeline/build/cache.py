@@ -45,7 +45,9 @@ class Cache:
         self._paths = paths
         self._log = log
         self._repositories = GitRepositories(process.data_dir)
-        origin, repository, default = work.origin, "", ""
+        origin = work.origin
+        repository = ""
+        default = ""
         if origin:
             with contextlib.suppress(GitError):
                 repository = self._repositories.get_id(origin.repository)
@@ -91,10 +93,8 @@ class Cache:
         os.utime(entry)
         count = 0
         for path in self._paths:
-            cached, target = (
-                entry / _compute_digest(path),
-                directories.resolve_within(self._directory, self._directory / path),
-            )
+            cached = entry / _compute_digest(path)
+            target = directories.resolve_within(self._directory, self._directory / path)
             if target and os.path.lexists(cached) and not os.path.lexists(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 subprocess.run(["cp", "-a", "--", cached, target], check=True, capture_output=True)

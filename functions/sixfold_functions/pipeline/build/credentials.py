@@ -75,7 +75,8 @@ async def serve_credentials(
     has no role, or if no gateway uses this data directory. `init` is the id of a process in the build's sandbox or
     container. Raises CredentialsError or permission.DeniedError.
     """
-    inside, url = isolation.inside / _DIRECTORY, system_file.read_gateway_url(process.data_dir)
+    inside = isolation.inside / _DIRECTORY
+    url = system_file.read_gateway_url(process.data_dir)
     if not (work.role_arn and url):
         # Without the gateway's root key, this process would create one of its own, and sign worthless credentials.
         if await permission.assume_role(process, work):

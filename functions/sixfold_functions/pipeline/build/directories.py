@@ -18,7 +18,12 @@ from sixfold import errors
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold_functions.shared import sandbox
 
-LOG, TESTS, RESULT, STARTS, LOCK, FILES = "log", "tests.json", "result.json", "starts", "lock", "files"
+LOG = "log"
+TESTS = "tests.json"
+RESULT = "result.json"
+STARTS = "starts"
+LOCK = "lock"
+FILES = "files"
 RETENTION_S = 30 * 24 * 3600
 RETAINED_BUILDS_MAX = 5000
 RETENTION_BYTES = 2 << 30

@@ -109,7 +109,8 @@ async def follow(
     If `until` is None, yields only what the log contains now. Otherwise waits for more until the build has a result or
     `until()` returns True. A build that has not started, or whose log was deleted, has an empty log.
     """
-    directory, offset = directories.run_directory(process.data_dir, run), 0
+    directory = directories.run_directory(process.data_dir, run)
+    offset = 0
     while True:
         has_ended = until is None or (directory / directories.RESULT).exists() or await until()
         while chunk := await asyncio.to_thread(_read, directory / directories.LOG, offset):

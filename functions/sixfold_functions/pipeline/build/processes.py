@@ -61,7 +61,8 @@ def _find_first_init(pids: Iterable[int]) -> int | None:
 
 def list_descendants(root_pid: int, uid: int | None = None) -> list[int]:
     """Returns the pids of the process `root_pid`, of all processes of the user `uid`, and of their descendants."""
-    children, pids = collections.defaultdict(list), {root_pid}
+    children = collections.defaultdict(list)
+    pids = {root_pid}
     for pid in _list_pids():
         if fields := platform.read_process_file(pid, "stat").rpartition(b")")[2].split(maxsplit=2):
             children[int(fields[1])].append(pid)

@@ -15,7 +15,8 @@ BYTES_MAX = 32 << 20
 """Maximum size of all reports of a build."""
 FILES_MAX = 5000
 FAILURES_MAX = 200
-_NAME_CHARS_MAX, _TEXT_CHARS_MAX = 300, 2000
+_NAME_CHARS_MAX = 300
+_TEXT_CHARS_MAX = 2000
 _READ_CHARS_MAX = 16 * 1024
 """Number of characters that are read from a text.
 
@@ -57,7 +58,8 @@ def read(files: Iterable[tuple[str, Path]], redact: Callable[[str], str]) -> Tes
 
     `files` has the name and path of each report. Symbolic links are not followed. `redact` removes secrets from a text.
     """
-    tests, remaining_bytes = Tests(), BYTES_MAX
+    tests = Tests()
+    remaining_bytes = BYTES_MAX
     for count, (name, path) in enumerate(files, 1):
         remaining_bytes -= path.lstat().st_size
         if remaining_bytes < 0 or count > FILES_MAX:
@@ -102,7 +104,8 @@ class _Parser:
             self._name = ".".join(filter(None, (attributes.get("classname"), attributes.get("name"))))
             self._outcome = self._message = self._details = ""
         elif tag in ("failure", "error"):
-            self._outcome, self._in_failure = "failed", True
+            self._outcome = "failed"
+            self._in_failure = True
             self._message = self._message or attributes.get("message", "")
         elif tag == "skipped":
             self._outcome = self._outcome or "skipped"
@@ -121,7 +124,8 @@ class _Parser:
         tests.failed += self._outcome == "failed"
         if self._outcome == "failed" and len(tests.failures) < FAILURES_MAX:
             name = " ".join(self._sanitize(self._name).split())[:_NAME_CHARS_MAX]
-            message, details = self._sanitize(self._message), self._sanitize(self._details)
+            message = self._sanitize(self._message)
+            details = self._sanitize(self._details)
             tests.failures.append(Failure(name=name, message=message, details=details))
 
     def _sanitize(self, text: str) -> str:

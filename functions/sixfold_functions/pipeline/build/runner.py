@@ -37,7 +37,8 @@ _WATCH_RETRY_DELAY_S = 5.0
 async def run_build(work: Work, ctx: Context) -> ActionReported | None:
     """Runs a build and publishes its progress. Returns its result; None if the pipeline has stopped it."""
     process = ctx.process
-    attempt, may_start = builder.Build(process, work), asyncio.Event()
+    attempt = builder.Build(process, work)
+    may_start = asyncio.Event()
 
     async def publish(report: ActionReported) -> None:
         # Publish now, not when the handler returns, because users follow the progress.
@@ -104,7 +105,8 @@ async def _wait_until_ended(process: Process, work: Work, may_start: asyncio.Eve
 
     Sets `may_start` once the build may start. If the bus is unavailable, the build continues.
     """
-    bus, topic = process.require_bus(), PipelineProgressed.__event__.topic
+    bus = process.require_bus()
+    topic = PipelineProgressed.__event__.topic
     if clock.now_ms(process.clock) - work.started_at_ms < FRESH_S * 1000:
         may_start.set()
         await process.clock.sleep(FRESH_S)

@@ -51,7 +51,8 @@ class Shell:
         self._child: asyncio.subprocess.Process | None = None
         self._read_task: asyncio.Task[None] | None = None
         self._init_handle = -1
-        self._program, self._setup = isolations.SHELL, ""
+        self._program = isolations.SHELL
+        self._setup = ""
         self._has_inner = False
         self.init: int | None = None
         """The first process in the sandbox or container."""
@@ -154,7 +155,9 @@ class Shell:
             await asyncio.gather(close_task, return_exceptions=True)
 
     async def _close(self) -> None:
-        child, read_task, isolation = self._child, self._read_task, self._isolation
+        child = self._child
+        read_task = self._read_task
+        isolation = self._isolation
         self._child = self._read_task = None
         if self._init_handle >= 0:
             await _kill_init(self._init_handle)
@@ -199,7 +202,10 @@ class Shell:
         queue and not to the log. When the pipe closes, None is added to the queue.
         """
         # Avoid `connect_read_pipe`: uvloop 0.24 closes its descriptor twice, which can close another thread's file.
-        loop, readable, marker, data = asyncio.get_running_loop(), asyncio.Event(), self._marker.encode(), b""
+        loop = asyncio.get_running_loop()
+        readable = asyncio.Event()
+        marker = self._marker.encode()
+        data = b""
         os.set_blocking(source, False)
         loop.add_reader(source, readable.set)
         try:
@@ -236,7 +242,8 @@ async def _kill_init(handle: int) -> None:
 
     This process ends only after all other processes in the sandbox or container.
     """
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
     loop.add_reader(handle, ended.set)
     try:
         with contextlib.suppress(ProcessLookupError):

@@ -82,7 +82,8 @@ def _require_execution(
 
     Otherwise raises UsageError. `condition` describes the condition in that message.
     """
-    execution, pipeline = _find(history, selector, predicate), history.pipeline(selector.partition("/")[0])
+    execution = _find(history, selector, predicate)
+    pipeline = history.pipeline(selector.partition("/")[0])
     if execution is not None and predicate(execution):
         return execution
     if execution is not None:
@@ -273,7 +274,8 @@ def logs(
             contextlib.AsyncExitStack() as exit_stack,
             asyncio.TaskGroup() as printers,
         ):
-            current, printed_run_ids = await _select_execution(process, execution, commit, wait=follow), set[str]()
+            current = await _select_execution(process, execution, commit, wait=follow)
+            printed_run_ids = set[str]()
             names = [step.name for stage in current.declaration.stages for step in stage.actions]
             if action is not None and action not in {*names, *(action_run.name for action_run in current.runs)}:
                 raise errors.UsageError(
@@ -315,7 +317,8 @@ async def _print_log(
         )
         return ((latest and latest.run(run.id)) or run).status != model.IN_PROGRESS or latest is None
 
-    order, stage = execution.get_action(run).run_order, execution.declaration.stage(run.stage)
+    order = execution.get_action(run).run_order
+    stage = execution.declaration.stage(run.stage)
     is_parallel = stage is not None and sum(step.run_order == order for step in stage.list_steps(run.kind)) > 1
     prefix = f"{run.name} | ".encode() if is_parallel and not alone else b""
 
@@ -422,7 +425,8 @@ async def retry(
 
     Example:  sixfold pipeline retry web
     """
-    history, retryable_phases = await client.read_history(process), (Phase.FAILED, Phase.STOPPED)
+    history = await client.read_history(process)
+    retryable_phases = (Phase.FAILED, Phase.STOPPED)
     target = _require_execution(
         history, execution, lambda candidate: candidate.phase in retryable_phases, "that has failed or was stopped"
     )

@@ -150,8 +150,13 @@ def _explain_progress(history: History, execution: Execution) -> str:
 
 
 def _fill(view: ActionView, run: Run) -> None:
-    view.run, view.status, view.starts, view.log_tail = run.id, run.status, run.starts, run.log_tail
-    view.summary, view.variables, view.artifacts = run.summary, run.variables, run.artifacts
+    view.run = run.id
+    view.status = run.status
+    view.starts = run.starts
+    view.log_tail = run.log_tail
+    view.summary = run.summary
+    view.variables = run.variables
+    view.artifacts = run.artifacts
     if run.status != model.IN_PROGRESS:
         view.seconds = (run.changed_at_ms - run.started_at_ms) / 1000
     elif view.provider == "Manual":

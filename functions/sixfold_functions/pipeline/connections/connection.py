@@ -120,7 +120,8 @@ async def connect(
     api_url = _validate_url(
         "--api-url", api_url or _API_URLS.get(url) or url + ("/api/v3" if provider == "github" else "/2.0")
     )
-    name, repositories = name or remote.partition("/")[2], git.open_repositories(process)
+    name = name or remote.partition("/")[2]
+    repositories = git.open_repositories(process)
     requested = Connection(
         repository=name,
         repository_id=NO_REPOSITORY,
@@ -157,7 +158,8 @@ async def _check_free(process: Process, requested: Connection, previous: Connect
 
     Raises UsageError if it would overwrite a local repository, or if the remote repository is already connected.
     """
-    name, repositories = requested.repository, git.open_repositories(process)
+    name = requested.repository
+    repositories = git.open_repositories(process)
     for other in await list_all(process):
         if other.repository != name and other.remote.lower() == requested.remote.lower():
             raise UsageError(

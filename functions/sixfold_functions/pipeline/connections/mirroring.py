@@ -51,10 +51,8 @@ async def update_pull_request(changed: RemoteChanged, link: Connection, local_mi
     """Fetches the commits of the pull request that a webhook has reported, and emits its change."""
     reported = changed.pull_request
     assert reported is not None
-    table, key = (
-        ctx.table("pull_requests", PullRequestState),
-        f"{changed.repository}/{link.repository_id}/{reported.number}",
-    )
+    table = ctx.table("pull_requests", PullRequestState)
+    key = f"{changed.repository}/{link.repository_id}/{reported.number}"
     last_state = await table.get(key)
     change = classify_change(last_state, reported, changed.digest)
     if change is None:
@@ -66,10 +64,8 @@ async def update_pull_request(changed: RemoteChanged, link: Connection, local_mi
         tips = await local_mirror.fetch(
             [reported.source_ref, reported.destination_ref], [commit_id for commit_id in ids if len(commit_id) == 40]
         )
-        commit, merged = (
-            await local_mirror.resolve_prefix(reported.source_commit),
-            await local_mirror.resolve_prefix(reported.merged_commit),
-        )
+        commit = await local_mirror.resolve_prefix(reported.source_commit)
+        merged = await local_mirror.resolve_prefix(reported.merged_commit)
         if not commit:
             ctx.log.info("commit is gone from the remote", action="pipeline.mirror.gone", commit=reported.source_commit)
             return

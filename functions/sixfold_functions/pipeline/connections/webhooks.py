@@ -186,7 +186,8 @@ def _parse_bitbucket(
         raise IgnoredError(f"only the events repo:push, {', '.join(_BITBUCKET_CHANGES)} are used")
     payload = _decode(body, _Bitbucket)
     _check_repository(connection, payload.repository)
-    user, pull = payload.actor.nickname if payload.actor else "", payload.pullrequest
+    user = payload.actor.nickname if payload.actor else ""
+    pull = payload.pullrequest
     if pull is None or event == "repo:push":
         changed_refs = filter(
             None, (change.new or change.old for change in (payload.push.changes if payload.push else ()))

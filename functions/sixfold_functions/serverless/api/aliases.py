@@ -66,7 +66,8 @@ async def list_aliases(request: LambdaRequest) -> Result:
 
 async def delete_alias(request: LambdaRequest) -> Result:
     """Implements DeleteAlias. As on Lambda, an alias that does not exist is no error."""
-    function, name = await request.authorize_change(), request.parameters["Name"]
+    function = await request.authorize_change()
+    name = request.parameters["Name"]
     exists = name in _map_aliases(request, function)
     await request.commit(*([ALIASES.delete(format_key(function.name, name))] if exists else []))
     return {}

@@ -16,7 +16,8 @@ _MEMBER = "ReservedConcurrentExecutions"
 
 async def put_function_concurrency(request: LambdaRequest) -> Result:
     """Implements PutFunctionConcurrency."""
-    application, count = (await request.authorize_change()).application, request.parameters[_MEMBER]
+    application = (await request.authorize_change()).application
+    count = request.parameters[_MEMBER]
     others = routing.list_reservations(request.catalog) | {application.id: 0}
     available = CONCURRENCY_MAX - UNRESERVED_MIN - sum(others.values())
     if count > available:

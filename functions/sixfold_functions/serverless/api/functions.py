@@ -46,7 +46,9 @@ _HANDLER = re.compile(r"[\w-]+([./][\w-]+)*\.\w+")
 
 async def create_function(request: LambdaRequest) -> Result:
     """Implements CreateFunction."""
-    name, parameters, catalog = request.get_name(), request.parameters, request.catalog
+    name = request.get_name()
+    parameters = request.parameters
+    catalog = request.catalog
     arn = Reference(name).format_arn()
     await request.authorize(arn)
     tags = await request.authorize_tags(arn)
@@ -187,7 +189,8 @@ async def _apply_code(request: LambdaRequest, version: Version, archive: bytes) 
 
 async def _apply_configuration(request: LambdaRequest, version: Version) -> Version:
     """Returns `version` with the settings that the request has."""
-    parameters, before = request.parameters, version.configuration
+    parameters = request.parameters
+    before = version.configuration
     after = replace(
         before,
         runtime=parameters.get("Runtime", before.runtime),
@@ -209,7 +212,8 @@ async def _apply_configuration(request: LambdaRequest, version: Version) -> Vers
 
 async def _apply_variables(request: LambdaRequest, version: Version, after: Configuration) -> Configuration:
     """Returns `after`, the new configuration of `version`, with its variables encrypted for its key and role."""
-    before, environment = version.configuration, request.parameters.get("Environment")
+    before = version.configuration
+    environment = request.parameters.get("Environment")
     has_same_key = (before.kms_key_arn, before.role_id) == (after.kms_key_arn, after.role_id)
     if environment is None and has_same_key:
         return after

@@ -88,7 +88,8 @@ class HostedFunction:
         }
 
     async def describe_details(self, qualifier: str) -> Result:
-        request, reserved = self._request, self.application.reserved_concurrency
+        request = self._request
+        reserved = self.application.reserved_concurrency
         if self.name != self.application.name:  # the code needs the permission for the application
             return {}
         location = await downloads.create_url(request.process, request.gateway_url, self.get_version(qualifier))

@@ -85,7 +85,8 @@ def find_project(entry_point: Path, root: Path | None = None) -> Path:
         if not is_package and not (directory / "__init__.py").is_file():
             has_requirements = _is_project(directory.parent, _PROJECT_FILES[:-1])
             return directory.parent if has_requirements else directory
-        directory, is_package = directory.parent, False
+        directory = directory.parent
+        is_package = False
     return directory
 
 
@@ -160,7 +161,8 @@ class _Walker:
         filters: _Filters = ()
         working_copy = None if self._is_tracked else _find_working_copy(self._project)
         if working_copy is not None and working_copy != self._project:
-            filters, self._tracked = _read_outer_filters(self._project, working_copy), _list_tracked(working_copy)
+            filters = _read_outer_filters(self._project, working_copy)
+            self._tracked = _list_tracked(working_copy)
         sizes: dict[str, int] = {}
         for path in self._walk(self._project, filters):
             name = path.relative_to(self._project).as_posix()
@@ -182,7 +184,8 @@ class _Walker:
         for path in sorted(directory.iterdir()):
             if _NEVER_NEEDED.fullmatch(path.name):
                 continue
-            name, is_directory = path.relative_to(self._project).as_posix(), path.is_dir() and not path.is_symlink()
+            name = path.relative_to(self._project).as_posix()
+            is_directory = path.is_dir() and not path.is_symlink()
             is_match = is_ignored or _is_ignored(path, filters, is_directory=is_directory)
             if self._is_never_packed(path) or (is_match and path not in self._tracked):
                 self.left_out.append(f"{name}/" if is_directory else name)
@@ -214,9 +217,11 @@ def _write_zip(directory: Path, names: Collection[str]) -> bytes:
         for name in names:
             path = directory / name
             if path.is_symlink():
-                mode, content = stat.S_IFLNK | 0o755, os.fsencode(os.path.relpath(os.path.realpath(path), path.parent))
+                mode = stat.S_IFLNK | 0o755
+                content = os.fsencode(os.path.relpath(os.path.realpath(path), path.parent))
             else:
-                mode, content = stat.S_IFREG | (0o755 if path.stat().st_mode & 0o100 else 0o644), path.read_bytes()
+                mode = stat.S_IFREG | (0o755 if path.stat().st_mode & 0o100 else 0o644)
+                content = path.read_bytes()
             entry = zipfile.ZipInfo(name)  # has a fixed date
             entry.external_attr = mode << 16
             packed.writestr(entry, content, zipfile.ZIP_DEFLATED)

@@ -123,7 +123,8 @@ def list_name_endings(version: Version) -> tuple[str, ...]:
 
 
 async def _unpack(process: Process, version: Version) -> Path:
-    owner, digest = build_owner(version.application_id), version.code.digest
+    owner = build_owner(version.application_id)
+    digest = version.code.digest
     await process.objects.size(owner, digest)  # only an owner may use the directory
 
     async def create(target: Path) -> None:

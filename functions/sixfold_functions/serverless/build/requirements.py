@@ -147,7 +147,8 @@ def read_pins(text: str) -> Pins:
 
 def _split_lines(text: str) -> list[tuple[int, str]]:
     """Returns the logical lines of a requirements file with their numbers, without comments."""
-    lines, number = [], 1
+    lines = []
+    number = 1
     for chunk in re.split(r"(?<!\\)\n", text.replace("\r\n", "\n")):
         for line in _COMMENT.sub("", chunk).replace("\\\n", " ").splitlines():
             lines += [(number, line.strip())] if line.strip() else []
@@ -183,7 +184,8 @@ class _Reader:
         text = self._read_text(name)
         self.requirements.pins |= {key: hashes for key, hashes in read_pins(text).items() if hashes}
         for number, full_line in _split_lines(text):
-            line, position = _EDITABLE.sub("", _HASH.sub("", full_line)), f"{name}:{number}"
+            line = _EDITABLE.sub("", _HASH.sub("", full_line))
+            position = f"{name}:{number}"
             if include := _INCLUDE.fullmatch(line):
                 included = os.path.normpath(os.path.join(os.path.dirname(name), include[2]))
                 if included not in self.names:

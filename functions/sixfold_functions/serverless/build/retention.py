@@ -15,7 +15,8 @@ from sixfold_functions.serverless.build import installation, objects
 
 async def find_garbage(collection: Collection) -> Garbage:
     """Implements `Capability.garbage`."""
-    process, topic = collection.process, catalog.STORE.topic.name
+    process = collection.process
+    topic = catalog.STORE.topic.name
     claims = list(filter(collection.is_abandoned, collection.get_claims(objects.OWNER_KIND)))
     root = process.data_dir / installation.DIRECTORY
     directories = await asyncio.to_thread(lambda: list(filter(collection.is_abandoned_path, root.glob("*"))))

@@ -26,7 +26,8 @@ async def redrive(process: Process, version: Version) -> int:
     Raises BusError, and PermanentError after all others were sent if the value of one is no longer available.
     """
     access = AccessList(version.acls)
-    count, missing = 0, []
+    count = 0
+    missing = []
     for declaration in version.declarations:
         function = create_placeholder(declaration.name, declaration.topics, declaration.dead_letter_topic or None)
         async with DeadLetters(process.require_bus(), function, clock=process.clock) as letters:

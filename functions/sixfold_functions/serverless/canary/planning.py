@@ -39,7 +39,8 @@ async def plan_canary(process: Process, stable: Version, candidate: Version, par
 
     Only functions that both versions have take part. Raises CanaryError and BusError.
     """
-    bus, now_ms = process.require_bus(), clocks.now_ms(process.clock)
+    bus = process.require_bus()
+    now_ms = clocks.now_ms(process.clock)
     declarations = _list_common_functions(stable, candidate)
     if paused := await list_paused(process, [item.name for item in declarations]):
         raise CanaryError(

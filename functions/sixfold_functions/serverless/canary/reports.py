@@ -56,7 +56,8 @@ def _build_entry(process: ProcessMetricsReported, report: FunctionReport) -> _En
     if STEP_AGE.name not in counts:  # a function, or a workflow without steps
         report = replace(report, skipped=report.skipped + bad_runs)
     else:
-        steps, failures = _count_steps([_Entry(process, report)], COMPLETED_STEPS).total(), report.failures
+        steps = _count_steps([_Entry(process, report)], COMPLETED_STEPS).total()
+        failures = report.failures
         report = replace(
             report, records=steps, skipped=0, attempts=steps + failures, duration_sum_s=0.0, duration_counts=[]
         )
@@ -74,7 +75,8 @@ def _count_steps(entries: Sequence[_Entry], metric: Metric) -> Counter[str]:
 
 
 def _add_up(entries: Sequence[_Entry]) -> Sample:
-    completed, failed = _count_steps(entries, COMPLETED_STEPS), _count_steps(entries, FAILED_STEPS)
+    completed = _count_steps(entries, COMPLETED_STEPS)
+    failed = _count_steps(entries, FAILED_STEPS)
     reports = [entry.function for entry in entries]
     latest = {entry.process.process: entry for entry in entries}
     alive = [entry.function for entry in latest.values() if not entry.process.stopped]

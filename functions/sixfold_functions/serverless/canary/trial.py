@@ -49,7 +49,8 @@ class Trial:
     def update(self, obstacle: str, now_s: float) -> None:
         """Takes what keeps the canary from being tested now; empty for nothing. `now_s` is monotonic."""
         step_s = 0.0 if self._observed_s is None else min(now_s - self._observed_s, STEP_S_MAX)
-        self._observed_s, self._obstacle = now_s, obstacle
+        self._observed_s = now_s
+        self._obstacle = obstacle
         self._obstructed_s = self._obstructed_s + step_s if obstacle else 0.0
         self.time = CanaryTime(
             tested_s=self.time.tested_s + (0.0 if obstacle else step_s),

@@ -200,7 +200,9 @@ def _count_first_attempts(sample: Sample) -> int:
 
 
 def _compare_failures(evidence: Evidence, significance: float) -> str:
-    canary, stable, reference = evidence.canary, evidence.stable, evidence.reference
+    canary = evidence.canary
+    stable = evidence.stable
+    reference = evidence.reference
     share = max(
         _compute_share(_count_events(canary), _count_events(reference)),
         _compute_share(_count_first_attempts(canary), _count_first_attempts(reference)),  # batches differ in size
@@ -236,7 +238,8 @@ def _compare_steps(evidence: Evidence, significance: float) -> str:
 
 def _compare_durations(evidence: Evidence, significance: float) -> str:
     """Finds a canary that has more delay because its calls take longer."""
-    canary, reference = evidence.canary, evidence.reference
+    canary = evidence.canary
+    reference = evidence.reference
     mean_s, other_mean_s = (sample.duration_sum_s / max(1, _count_events(sample)) for sample in (canary, reference))
     is_delayed = canary.delay_s > evidence.stable.delay_s + DELAY_MARGIN_S or mean_s > other_mean_s + DELAY_MARGIN_S
     if not is_delayed or not reference.attempts or canary.duration_sum_s < DELAY_MARGIN_S or mean_s < 2 * other_mean_s:
@@ -258,7 +261,9 @@ def _compare_durations(evidence: Evidence, significance: float) -> str:
 
 def _compare_progress(evidence: Evidence) -> str:
     """Finds a canary that is stuck at one event, before a time limit or the last retry shows it."""
-    canary, stable, recent = evidence.canary, evidence.stable, evidence.recent
+    canary = evidence.canary
+    stable = evidence.stable
+    recent = evidence.recent
     if canary.stalled_s <= 2 * stable.stalled_s:
         return ""
     is_failing = canary.retrying and canary.failures - canary.first_failures >= FAILING_ATTEMPTS - 1
@@ -275,7 +280,8 @@ def _compare_progress(evidence: Evidence) -> str:
 
 def _check_success(evidence: Evidence, significance: float) -> str:
     """Finds a canary that has only failed, although that is too little evidence for a rate."""
-    canary, reference = evidence.canary, evidence.reference
+    canary = evidence.canary
+    reference = evidence.reference
     failure_count = canary.failures + (canary.crashes if canary.stalled_s else 0)
     if canary.successes or not failure_count:
         return ""

@@ -55,7 +55,8 @@ async def watch(
     `on_progress` gets the comparisons several times a second. The evidence is on the bus, so a call after a crash
     continues where the last one ended. Raises BusError, and UsageError if the application has no canary.
     """
-    bus, clock = process.require_bus(), process.clock
+    bus = process.require_bus()
+    clock = process.clock
     workloads = list_workloads(await STORE.read(process)).values()
     pairs = [_Pair(workload) for workload in workloads if workload.application == application and workload.specs[1:]]
     if not pairs:
@@ -192,7 +193,8 @@ def _explain_untested(trial: Trial, *, is_final: bool) -> str:
 
 
 def _judge(evidence_by_pair: Mapping[_Pair, Evidence], now_s: float, *, is_due: bool, is_final: bool) -> Verdict:
-    reasons, comparisons = [], []
+    reasons = []
+    comparisons = []
     for pair, evidence in evidence_by_pair.items():
         if reason := pair.judge.judge(evidence, now_s, is_due=is_due, is_final=is_final):
             reasons.append(f"the canary of {pair.function} does worse: {reason}")
@@ -267,7 +269,8 @@ async def _find_group_obstacle(process: Process, function: str) -> str:
 async def _measure_delays(
     process: Process, function: str, lags: Mapping[TopicPartition, int], oldest: OldestRecordTimes
 ) -> dict[int, float]:
-    committed, now_ms = await process.require_bus().committed(function), clocks.now_ms(process.clock)
+    committed = await process.require_bus().committed(function)
+    now_ms = clocks.now_ms(process.clock)
     positions = {(partition, committed.get(partition, -1)) for partition, lag in lags.items() if lag}
     delays_s = {partition.partition: 0.0 for partition in lags}
     for (partition, _), timestamp_ms in (await oldest.get_timestamps(positions)).items():

@@ -65,7 +65,8 @@ class Autoscaler:
 
     def add_loads(self, spec: WorkerSpec, loads: Sequence[Load], *, is_alone: bool) -> None:
         """Takes the newest loads of the workers of `spec`. `is_alone`: the function has one worker and no other spec."""
-        clock, scaler = self._process.clock, self._scalers[spec]
+        clock = self._process.clock
+        scaler = self._scalers[spec]
         before = self.count_wanted(spec)
         scaler.update(loads, clock.monotonic())
         may_stop = is_alone and not spec.declaration.workers_min and scaler.count == 1
@@ -87,7 +88,8 @@ class Autoscaler:
             self._wake_if_outdated()
         if self.sleep is not None and self.is_waking and self._scalers:
             await wakers.prepare_offsets(bus, self._name, self.sleep)
-            self.sleep, self.is_waking = None, False
+            self.sleep = None
+            self.is_waking = False
 
     def _wake(self) -> None:
         self.is_waking = True

@@ -47,7 +47,8 @@ def list_workloads(catalog: Catalog) -> dict[str, Workload]:
         candidate = catalog.get_version(application.name, alias.canary.number) if alias.canary else None
         predecessors = _map_predecessors(catalog, alias)
         for declaration in version.declarations:
-            name, specs = declaration.name, _list_specs(alias, version, declaration, candidate)
+            name = declaration.name
+            specs = _list_specs(alias, version, declaration, candidate)
             workloads.setdefault(name, Workload(name, application.name, alias.revision, specs, predecessors.get(name)))
     return workloads
 

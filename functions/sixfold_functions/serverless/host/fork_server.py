@@ -353,7 +353,8 @@ def _create_socket_pair(
 
 
 async def _wait_until_readable(descriptor: int) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(descriptor, readable.set)
     try:
         await readable.wait()

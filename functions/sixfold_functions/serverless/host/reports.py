@@ -26,7 +26,8 @@ _TIMEOUT_S = 2.0
 
 async def end_reports(process: Process, has_ended: Callable[[str], bool]) -> None:
     """Marks the last report of each process whose name `has_ended` as stopped. Only logs a failure of the bus."""
-    bus, newest = process.require_bus(), dict[str, ProcessMetricsReported]()
+    bus = process.require_bus()
+    newest = dict[str, ProcessMetricsReported]()
 
     def add(event: Event) -> None:
         if isinstance(event, ProcessMetricsReported) and has_ended(event.process.partition("@")[0]):

@@ -89,7 +89,8 @@ class Scaler:
             self._down_after_s = min(2 * self._down_after_s, DOWN_AFTER_S_MAX)
         elif now_s - self._removed_s > DOWN_AFTER_S_MAX:
             self._down_after_s = DOWN_AFTER_S
-        self.count, self._behind_since_s = count, None
+        self.count = count
+        self._behind_since_s = None
 
     def _scale_down(self, loads: Sequence[Load], now_s: float) -> None:
         shares = {number: load.busy_share / len(load.partitions) for load in loads for number in load.partitions}
@@ -102,7 +103,8 @@ class Scaler:
         if self._needed >= self.count:
             self._restart_window(now_s)
         elif now_s - self._low_since_s >= self._down_after_s:
-            self.count, self._removed_s = self._needed, now_s
+            self.count = self._needed
+            self._removed_s = now_s
             self._restart_window(now_s)
 
     def _count_needed(self) -> int:
@@ -117,4 +119,5 @@ class Scaler:
         return self.count
 
     def _restart_window(self, now_s: float) -> None:
-        self._low_since_s, self._needed = now_s, 0
+        self._low_since_s = now_s
+        self._needed = 0

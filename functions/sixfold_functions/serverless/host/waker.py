@@ -98,7 +98,8 @@ class Waker:
             on_wake()
             return
         self._callbacks[name] = on_wake
-        self._sleepers[name], self._committed_totals[name] = sleep.idle, sleep.committed_total
+        self._sleepers[name] = sleep.idle
+        self._committed_totals[name] = sleep.committed_total
         self._added.set()
         self._alarms_changed.set()
 

@@ -16,7 +16,8 @@ from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.serverless.invocation import connection
 
 AGE_S_MAX = 6 * 3600.0
-DELAY_S_MIN, DELAY_S_MAX = 1.0, 300.0
+DELAY_S_MIN = 1.0
+DELAY_S_MAX = 300.0
 """Lambda's range for the wait of a throttled event."""
 TIMER_PAYLOAD_BYTES_MAX = ROW_BYTES_MAX - 64 * 1024
 """A larger event does not fit into a timer, and waits in its call."""

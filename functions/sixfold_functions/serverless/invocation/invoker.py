@@ -65,7 +65,8 @@ class _Sandbox:
 
     async def open(self) -> None:
         """Installs the version and sets `launch` and `environments`, unless that is done. Raises SixfoldError, OSError."""
-        process, version = self._process, self._version
+        process = self._process
+        version = self._version
         async with self._lock:
             if self._is_open:
                 return
@@ -181,7 +182,8 @@ class Invoker:
     async def _use_sandbox(self, version: Version) -> AsyncIterator[_Sandbox]:
         if version.launch_key not in self._sandboxes:
             self._sandboxes[version.launch_key] = _Sandbox(self._process, version)
-        sandbox, one_call = self._sandboxes[version.launch_key], collections.Counter([version.application_id])
+        sandbox = self._sandboxes[version.launch_key]
+        one_call = collections.Counter([version.application_id])
         sandbox.call_count += 1
         self._call_counts += one_call
         try:
@@ -244,7 +246,8 @@ class Invoker:
 
 
 def _build_configuration(version: Version, handler: HandlerReference, timeout_s: int) -> Configuration:
-    number, region = routing.format_number(version.number), version.configuration.region or account.REGION
+    number = routing.format_number(version.number)
+    region = version.configuration.region or account.REGION
     return Configuration(version.application, handler, timeout_s, version.configuration.memory_mb, number, region)
 
 

@@ -142,7 +142,8 @@ async def open_launch(
     async with contextlib.AsyncExitStack() as stack:
         private_files.make_directory(system_dir / LAUNCHES)
         directory = await stack.enter_async_context(reserve_directory(system_dir / LAUNCHES))
-        temporary, settings_dir = directory / "tmp", directory / "settings"
+        temporary = directory / "tmp"
+        settings_dir = directory / "settings"
         data_dir = directory / "data" if is_temporary else system_dir / DATA / version.application_id
         for path in (temporary, settings_dir, data_dir):
             private_files.make_directory(path)

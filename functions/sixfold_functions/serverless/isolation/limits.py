@@ -26,7 +26,8 @@ from sixfold_functions.shared import disk_usage, process_memory
 THREADS_MAX = 1024
 """The limit for the threads of a process and its descendants. Each process has at least one."""
 FILES_MB_MAX = 512
-INTERVAL_MIN_S, INTERVAL_MAX_S = 0.05, 0.5
+INTERVAL_MIN_S = 0.05
+INTERVAL_MAX_S = 0.5
 """The time between two measurements, which is shorter near the limit."""
 _GROWTH_BYTES_PER_S = 2 << 30
 """About the fastest that one thread fills new memory."""
@@ -59,7 +60,8 @@ class Limits:
     def create_separate(self, directory: LimitedDirectory) -> Limits:
         """Returns equal limits for a descendant, which then no longer counts toward these."""
         limits = Limits(self._clock, self._memory_mb, [directory])
-        limits._parent, limits._watched_pids = self, self._watched_pids
+        limits._parent = self
+        limits._watched_pids = self._watched_pids
         return limits
 
     def watch(self, pid: int) -> None:
@@ -141,7 +143,8 @@ def _check_files(pids: Sequence[int], directories: Sequence[LimitedDirectory]) -
 
 def _list_tree(root_pid: int, exempt: Collection[int]) -> tuple[list[int], int]:
     """Returns the process and its descendants, and the number of their threads. Stops above `THREADS_MAX`."""
-    pids, thread_count = [root_pid], 0
+    pids = [root_pid]
+    thread_count = 0
     for pid in pids:  # grows meanwhile
         with contextlib.suppress(OSError):
             threads = os.listdir(platform.process_path(pid, "task"))

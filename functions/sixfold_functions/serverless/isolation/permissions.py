@@ -28,7 +28,8 @@ from sixfold_functions.serverless.model import Alias, Declaration, Version
 
 ACLS_BYTES_MAX = 200_000
 """As JSON. That is about 2,000 topics and groups."""
-_READ_DATA, _WRITE_DATA = "kafka-cluster:ReadData", "kafka-cluster:WriteData"
+_READ_DATA = "kafka-cluster:ReadData"
+_WRITE_DATA = "kafka-cluster:WriteData"
 _OPERATIONS = ("Read", "Write", "Delete", "Describe")
 """Those that code can declare."""
 

@@ -49,7 +49,8 @@ async def resolve_role(call: iam.ApiCall, role: str, application: str) -> RoleRe
 
     Raises AwsError: AccessDeniedException, or InvalidParameterValueException.
     """
-    directory, function_arn = await call.directory(), format_function_arn(application)
+    directory = await call.directory()
+    function_arn = format_function_arn(application)
     existing = directory.roles.get(role.rpartition("/")[2])
     arn_by_name = existing.arn if existing else iam.format_role_arn(role)
     arn = role if role.startswith("arn:") else arn_by_name
@@ -67,7 +68,8 @@ async def resolve_role(call: iam.ApiCall, role: str, application: str) -> RoleRe
 
 async def assume_role(process: Process, version: Version) -> iam.Session:
     """Returns a session of the version's role, without credentials. Raises RoleError or BusError."""
-    directory, arn = await iam.read_directory(process), version.configuration.role_arn
+    directory = await iam.read_directory(process)
+    arn = version.configuration.role_arn
     role = directory.roles.get(arn.rpartition("/")[2])
     if role is None or role.unique_id != version.configuration.role_id:
         remark = " (the role of that name is a new one)" if role else ""

@@ -190,7 +190,8 @@ async def _confirm_redrive(release: client.Release) -> bool:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         return False
     question = f"{client.summarize(release)}.\nRedrive now? They come after later events of their keys. [y/N] "
-    loop, has_input = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    has_input = asyncio.Event()
     with Wait(""):
         output.errors.print(question, end="", markup=False, highlight=False, soft_wrap=True)
         loop.add_reader(sys.stdin.fileno(), has_input.set)  # a blocking read would ignore Ctrl-C
@@ -289,7 +290,8 @@ async def _follow(process: Process, started: client.Release, *, is_quiet: bool, 
     goes_on = f"It goes on in the system: `sixfold versions {name}` shows it"
     if not started.is_rollback:
         goes_on += f", and `sixfold rollback {name}` ends it"
-    progress, latest = view.Progress(), started
+    progress = view.Progress()
+    latest = started
     try:
         with Wait(client.summarize(started), needs="functions", outcome=goes_on) as wait:
             async for latest in client.follow(process, started.id):

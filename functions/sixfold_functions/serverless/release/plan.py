@@ -17,7 +17,8 @@ WORKFLOW = "serverless.release"
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 """Lambda's rule for the name of a function."""
 CANARY_S_MAX = 24 * 3600
-MEMORY_MB_MIN, MEMORY_MB_MAX = 128, 10_240
+MEMORY_MB_MIN = 128
+MEMORY_MB_MAX = 10_240
 OPEN_RELEASES_MAX = 20
 _UNITS_S = {"s": 1, "m": 60, "h": 3600}
 

@@ -44,7 +44,8 @@ class Readiness:
         pending += [name for name, worker in workers if worker.crashes and worker.state != "running"]
         crashes = sum(worker.crashes for _, worker in workers)
         if pending or crashes != self._crashes:
-            self._stable_since_s, self._crashes = now_s, crashes
+            self._stable_since_s = now_s
+            self._crashes = crashes
         problems = [
             f"{name} cannot start: {status.problem}"
             for name, status in by_name.items()

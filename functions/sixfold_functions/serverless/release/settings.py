@@ -17,7 +17,9 @@ from sixfold_functions.serverless.release.plan import Options
 
 async def apply(call: iam.ApiCall, version: Version, options: Options) -> Version:
     """Returns `version` with the settings and secrets in `options`. Raises AwsError or UsageError."""
-    process, configuration, secrets = call.process, version.configuration, version.secrets
+    process = call.process
+    configuration = version.configuration
+    secrets = version.secrets
     if hidden := sorted(options.variables.keys() & secrets.names):
         raise UsageError(f"{hidden[0]} is a secret of {version.application}; set it with --secret, or unset it first")
     if options.memory_mb is not None:
@@ -49,7 +51,8 @@ def _update(values: Mapping[str, str], added: Mapping[str, str], removed: tuple[
 
 async def list_changes(process: Process, before: Version, after: Version) -> tuple[str, ...]:
     """Describes how the settings of `after` differ, without the values of variables. Raises VariablesError."""
-    old, new = before.configuration, after.configuration
+    old = before.configuration
+    new = after.configuration
     changes = []
     if old.memory_mb != new.memory_mb:
         changes.append(f"the memory from {old.memory_mb} to {new.memory_mb} MB")

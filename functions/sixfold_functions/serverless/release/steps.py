@@ -167,7 +167,8 @@ def _require_own_names(catalog: Catalog, version: Version) -> None:
 @step(retry=_UNTIL_DONE)
 async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
     """Stores the version, and its application if that is new. Returns the rollout with the version's number."""
-    plan, version = rollout.plan, rollout.version
+    plan = rollout.plan
+    version = rollout.version
     async with STORE.lock(ctx.process) as catalog:
         release = _require_not_aborted(catalog, ctx)
         _require_own_names(catalog, version)
@@ -179,7 +180,8 @@ async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
         application = replace(application, source=plan.source or application.source)
         stored = [other for other in changes.list_versions(catalog, application.name) if other.id == version.id]
         if stored:
-            version, updates = stored[0], [APPLICATIONS.put(application.name, application)]
+            version = stored[0]
+            updates = [APPLICATIONS.put(application.name, application)]
         else:
             version, updates = changes.publish_version(application, version)
         state = (
@@ -209,10 +211,12 @@ async def watch_canary(argument: tuple[Rollout, int], ctx: StepContext) -> None:
 
 
 async def _watch_canary(rollout: Rollout, started_at_ms: int, ctx: StepContext) -> None:
-    name, release = rollout.version.application, _get_release(await STORE.read(ctx.process), ctx)
+    name = rollout.version.application
+    release = _get_release(await STORE.read(ctx.process), ctx)
     if release.canary_ends_at_ms is None:  # its time counts from when it is ready, but it can fail before
         await race(_compare(name, started_at_ms, None, ctx), _wait_for_workers(name, ctx))
-    plan, timeout_s = rollout.plan, _find_longest_timeout_s(await STORE.read(ctx.process), name)
+    plan = rollout.plan
+    timeout_s = _find_longest_timeout_s(await STORE.read(ctx.process), name)
     trial = Trial(plan.canary_s, release.canary_time, timeout_s=timeout_s, allow_untested=plan.allow_untested)
     await _compare(name, started_at_ms, trial, ctx)
 
@@ -228,7 +232,8 @@ def _find_longest_timeout_s(catalog: Catalog, application: str) -> float:
 async def _compare(application: str, started_at_ms: int, trial: Trial | None, ctx: StepContext) -> None:
     from sixfold_functions.serverless.canary.watch import watch
 
-    due_s, ends_at_ms = 0.0, 0
+    due_s = 0.0
+    ends_at_ms = 0
 
     async def on_progress(comparisons: tuple[Comparison, ...]) -> None:
         nonlocal due_s, ends_at_ms
@@ -252,7 +257,9 @@ async def _compare(application: str, started_at_ms: int, trial: Trial | None, ct
 @step(retry=_UNTIL_DONE)
 async def shift_all(rollout: Rollout, ctx: StepContext) -> None:
     """Gives all partitions to the version."""
-    name, number, secrets = rollout.version.application, rollout.version.number, rollout.plan.candidate.secrets
+    name = rollout.version.application
+    number = rollout.version.number
+    secrets = rollout.plan.candidate.secrets
     async with STORE.lock(ctx.process) as catalog:
         release = replace(_require_not_aborted(catalog, ctx), state=ReleaseState.SHIFTING)
         alias = catalog.get_alias(name, LIVE)

@@ -9,7 +9,8 @@ from sixfold_functions.serverless.model import SUCCESSES_MIN, Release, ReleaseSt
 
 def summarize(release: Release) -> str:
     """Returns the state of a release with its reason. The text changes only a few times in a release."""
-    name, version = release.application, f"version {release.number} of {release.application}"
+    name = release.application
+    version = f"version {release.number} of {release.application}"
     stays = "no version is live" if release.previous_number is None else f"version {release.previous_number} is live"
     ends_at = datetime.datetime.fromtimestamp((release.canary_ends_at_ms or 0) / 1000, datetime.UTC)
     canary_end = f" until {ends_at:%H:%M:%S} UTC" if release.canary_ends_at_ms else ""

@@ -50,7 +50,8 @@ class Progress:
             yield from self._list_summary(release)
         is_due = now_s >= self._comparison_due_s or release.state is not ReleaseState.CANARY
         if is_due and release.comparisons != self._comparisons:
-            self._comparisons, self._comparison_due_s = release.comparisons, now_s + _COMPARISON_INTERVAL_S
+            self._comparisons = release.comparisons
+            self._comparison_due_s = now_s + _COMPARISON_INTERVAL_S
             yield from (styled("  {}", _format_comparison(comparison)) for comparison in release.comparisons)
         if release.finished_at_ms is None:
             yield from self._list_summary(release)
@@ -69,7 +70,8 @@ def _format_check(result: CheckResult) -> Iterator[Markup]:
 
 
 def _format_comparison(comparison: Comparison) -> str:
-    canary, stable = _format_observation(comparison.canary), _format_observation(comparison.stable)
+    canary = _format_observation(comparison.canary)
+    stable = _format_observation(comparison.stable)
     return f"{comparison.function}: canary {canary} | live {stable}"
 
 
@@ -133,7 +135,8 @@ def _count_workers(description: Description) -> int | str:
 
 
 def _format_health(health: Health, *, is_paused: bool = False) -> Markup:
-    status, problems = health.status, health.list_problems()
+    status = health.status
+    problems = health.list_problems()
     word = "paused" if is_paused and status.is_healthy else status.status  # the gateway's status is some seconds old
     is_bad = problems or not status.is_healthy
     return styled("[red]{}[/red]" if is_bad else "{}", ", ".join([word, *problems]))
@@ -183,7 +186,8 @@ def _build_functions_table(description: Description, health: Sequence[Health]) -
     if description.application.kind == "lambda":
         columns = {"Status": _format_health, "Problem": lambda entry: entry.status.reason}
         return table(health, {"Mapping of": "topics", "Consumer group": "function", **columns})
-    statuses, paused = {status.function: status for status in description.functions}, description.paused
+    statuses = {status.function: status for status in description.functions}
+    paused = description.paused
     return table(
         health,
         {

@@ -15,7 +15,9 @@ REGIONAL_SERVICES = frozenset({"kms"})
 PARTS = 6
 """An ARN is `arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE`."""
 
-_SERVICE, _REGION, _RESOURCE = 2, 3, 5
+_SERVICE = 2
+_REGION = 3
+_RESOURCE = 5
 _INSTANCE_SUFFIX = re.compile(r"_[0-9a-f]{10}\Z")
 
 

@@ -44,7 +44,8 @@ def _parse_number(text: str) -> Decimal:
 
 def _build_numeric_test(compare: Callable[[Decimal, Decimal], bool]) -> Test:
     def test(value: str, expected: str) -> bool:
-        left, right = _parse_number(value), _parse_number(expected)
+        left = _parse_number(value)
+        right = _parse_number(expected)
         return not (left.is_nan() or right.is_nan()) and compare(left, right)
 
     return test
@@ -64,7 +65,8 @@ def _parse_time(text: str) -> float | None:
 
 def _build_date_test(compare: Callable[[float, float], bool]) -> Test:
     def test(value: str, expected: str) -> bool:
-        left, right = _parse_time(value), _parse_time(expected)
+        left = _parse_time(value)
+        right = _parse_time(expected)
         return left is not None and right is not None and compare(left, right)
 
     return test
@@ -95,7 +97,8 @@ def _split_arn(text: str) -> Sequence[str] | None:
 
 def _matches_arn(value: str, expected: str) -> bool:
     """Compares ARNs part by part, so that `*` in one part does not match into the next."""
-    left, right = _split_arn(value), _split_arn(expected)
+    left = _split_arn(value)
+    right = _split_arn(expected)
     return left is not None and right is not None and all(map(matches, left, right))
 
 

@@ -42,12 +42,15 @@ NOTHING.parts = ()
 def resolve_pattern(pieces: Iterable[tuple[str, bool]]) -> ResolvedPattern:
     """Builds a wildcard pattern from (text, is_literal) pairs. In literal text, `*` and `?` are not wildcards."""
     piece_list = list(pieces)
-    parts, text, any_at = [], "", set[int]()
+    parts = []
+    text = ""
+    any_at = set[int]()
     for piece, is_literal in piece_list:
         for char in piece:
             if char == "*" and not is_literal:
                 parts.append(PatternPart(text, frozenset(any_at)))
-                text, any_at = "", set()
+                text = ""
+                any_at = set()
                 continue
             if char == "?" and not is_literal:
                 any_at.add(len(text))
@@ -84,12 +87,15 @@ def matches(value: str, pattern: str, *, ignore_case: bool = False) -> bool:
     The parts between two `*` are searched from left to right, without backtracking.
     """
     if ignore_case:
-        value, pattern = value.lower(), pattern.lower()
+        value = value.lower()
+        pattern = pattern.lower()
     parts = pattern.parts if isinstance(pattern, ResolvedPattern) else _parse(pattern)
     if len(parts) < 2:
         return bool(parts) and len(value) == len(parts[0].text) and _matches_at(parts[0], value, 0)
-    first, last = parts[0], parts[-1]
-    at, end = len(first.text), len(value) - len(last.text)
+    first = parts[0]
+    last = parts[-1]
+    at = len(first.text)
+    end = len(value) - len(last.text)
     if end < at or not _matches_at(first, value, 0) or not _matches_at(last, value, end):
         return False
     for part in parts[1:-1]:
@@ -124,7 +130,8 @@ def _find(part: PatternPart, value: str, start: int, end: int) -> int:
     for index, char in enumerate(text):
         if index not in any_at:
             masks[char] = masks.get(char, anything) | 1 << index
-    ends, full_match = 0, 1 << len(text) - 1
+    ends = 0
+    full_match = 1 << len(text) - 1
     for at in range(start, end):
         ends = (ends << 1 | 1) & masks.get(value[at], anything)
         if ends & full_match:

@@ -34,7 +34,8 @@ from sixfold_functions.shared.root_key.seals.seal import RootKeyError, UnsealSec
 FRESH_MS = 5 * 60 * 1000
 """Maximum difference between the time of a request and the clock of the home zone."""
 _SUITE = hpke.Suite(hpke.KEM.X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
-_REQUEST, _REPLY = b"sixfold zone request v1\0", b"sixfold zone reply v1\0"
+_REQUEST = b"sixfold zone request v1\0"
+_REPLY = b"sixfold zone reply v1\0"
 _MAC_BYTES = 32
 
 
@@ -190,7 +191,8 @@ def _reject_sealed(reply: _Reply, command: str) -> None:
 
 
 def _update(data_dir: Path, reply: _Reply) -> bool:
-    path, document = root_key.get_file_path(data_dir), root_key.load(data_dir)
+    path = root_key.get_file_path(data_dir)
+    document = root_key.load(data_dir)
     local = root_key.decrypt_file(data_dir, document, root_key.unseal_secret(data_dir))
     if local == reply.root:
         return False

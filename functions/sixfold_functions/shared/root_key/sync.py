@@ -39,7 +39,8 @@ def route(process: Process) -> Route:
     """
 
     async def respond(request: Request) -> Response:
-        body, now_ms = await request.body(), clocks.now_ms(process.clock)
+        body = await request.body()
+        now_ms = clocks.now_ms(process.clock)
         try:
             reply = await asyncio.to_thread(
                 lambda: replication.build_reply(process.data_dir, zones.read_secret(), body, now_ms)
@@ -62,7 +63,8 @@ async def run(process: Process) -> None:
     if not zones.get_home_url():
         raise errors.UsageError(f"kms.sync runs outside the home zone; set {zones.HOME_URL}")
     vault.harden()
-    log, last_error = structlog.get_logger(), ""
+    log = structlog.get_logger()
+    last_error = ""
     while not process.stopping.is_set():
         try:
             async with open_client(process.data_dir) as home:
@@ -93,7 +95,9 @@ async def fetch(process: Process, home: httpx.AsyncClient) -> bool:
 
     Raises SixfoldError or httpx.HTTPError.
     """
-    data_dir, secret, now_ms = process.data_dir, zones.read_secret(), clocks.now_ms(process.clock)
+    data_dir = process.data_dir
+    secret = zones.read_secret()
+    now_ms = clocks.now_ms(process.clock)
     request = await asyncio.to_thread(replication.build_request, data_dir, secret, zones.get_name(), now_ms)
     body = b""
     async with home.stream("POST", PATH, content=request.body) as response:

@@ -135,10 +135,13 @@ class Vault:
             structlog.get_logger().error(
                 "cannot open the root key; all key requests are rejected", action="kms.sealed", reason=str(error)
             )
-            self._keys, self._shared_secret, self._seal_parameters = error, b"", {}
+            self._keys = error
+            self._shared_secret = b""
+            self._seal_parameters = {}
             if errors.find_transient_cause(error):
                 stamps = () if is_first else (None,)  # they match no files, so the next use tries again
-        self._stamps, self._refreshed_s = stamps, self._clock.monotonic()
+        self._stamps = stamps
+        self._refreshed_s = self._clock.monotonic()
 
     def _open(self, is_first: bool) -> KeySet:
         """Reads and decrypts the root key file. With `is_first`, creates the file if it is missing.
@@ -153,7 +156,8 @@ class Vault:
             UnsealSecret(shared_secret=self._shared_secret) if is_same_seal else root_key.unseal_secret(self._data_dir)
         )
         root = root_key.decrypt_file(self._data_dir, document, secret)
-        self._shared_secret, self._seal_parameters = document.seal.get_shared_secret(), document.seal.parameters()
+        self._shared_secret = document.seal.get_shared_secret()
+        self._seal_parameters = document.seal.parameters()
         return root
 
     def watch(self) -> None:

@@ -50,7 +50,8 @@ class AncestorBackup:
             return  # `between` will report it
 
     def between(self, first_lsn: int, last_lsn: int) -> Iterator[VolumeRedoBatch]:
-        lsn, last_lsn = first_lsn, min(last_lsn, self._origin.last_lsn)
+        lsn = first_lsn
+        last_lsn = min(last_lsn, self._origin.last_lsn)
         while lsn <= last_lsn:
             try:
                 block = self._load_block(lsn)

@@ -126,7 +126,9 @@ class Archive:
         }
         if missing_numbers := numbers - {0, *timelines}:
             raise object_format.ObjectDamagedError(self._format_timeline_problem(min(missing_numbers), "is missing"))
-        self.stored, self.other_names, self.timelines = stored, others, timelines
+        self.stored = stored
+        self.other_names = others
+        self.timelines = timelines
         self.timeline = max(timelines, default=0) if self._selected is None else self._selected
         self.start_lsn = max((parse_marker_lsn(name, START) for name in others), default=0)
         self.pruning_lsn = max([self.start_lsn, *(parse_marker_lsn(name, PRUNING) for name in others)])
@@ -288,7 +290,8 @@ class Archive:
         """
         if not batches:
             return False
-        first, last = batches[0], batches[-1]
+        first = batches[0]
+        last = batches[-1]
         if (first.first_lsn, last.last_lsn, first.committed_at_ms, last.committed_at_ms) != backup_object[1:5]:
             return False
         builder = object_format.ObjectBuilder(self.volume)
@@ -410,7 +413,8 @@ class Archive:
 
         Raises ObjectDamagedError, StoreError, or BackupError if records are missing.
         """
-        lsn, tries = self.start_lsn if first_lsn is None else first_lsn - 1, 0
+        lsn = self.start_lsn if first_lsn is None else first_lsn - 1
+        tries = 0
         previous_batch: BackupBatch | None = None
         while last_lsn is None or lsn < last_lsn:
             if lsn < self.start_lsn:
@@ -432,7 +436,9 @@ class Archive:
                         if previous_batch is not None:
                             list(restore_plan.check_continuity([batch], previous_batch))
                         yield batch
-                        previous_batch, lsn, tries = batch, batch.last_lsn, 0
+                        previous_batch = batch
+                        lsn = batch.last_lsn
+                        tries = 0
             except ObjectMissingError:
                 tries += 1
                 if tries == READ_ATTEMPTS_MAX:
@@ -473,7 +479,8 @@ class Archive:
         Raises ObjectDamagedError or ObjectMissingError.
         """
         start = object_format.compute_blocks_offset(head) + block.position
-        data, description = self.store.read(backup_object.name, start, block.size), self._describe_object(backup_object)
+        data = self.store.read(backup_object.name, start, block.size)
+        description = self._describe_object(backup_object)
         batches = object_format.decode_block(data, block, description)
         return list(timeline.truncate_batches(batches, backup_object.last_lsn))
 

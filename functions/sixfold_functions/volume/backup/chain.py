@@ -300,10 +300,12 @@ def _plan_merges_for_rule(
         ):
             if len(run) > 1:
                 yield Merge(run, rule.level)
-            run, size = [], 0
+            run = []
+            size = 0
         if has_window_ended and backup_object.level < rule.level:
             run.append(backup_object)
-            size, window = size + backup_object.size, object_window
+            size = size + backup_object.size
+            window = object_window
     if len(run) > 1:
         yield Merge(run, rule.level)
 

@@ -45,7 +45,8 @@ def store(archive: Archive, keys: Iterable[VolumeKeyAdded]) -> None:
     """Writes those of `keys` to the backup `archive` that are missing or damaged there."""
     names = {item.name for item in archive.store.names(KEYS)}
     for key in keys:
-        name, key_json = KEYS + key.key_id, msgspec.json.encode(key)
+        name = KEYS + key.key_id
+        key_json = msgspec.json.encode(key)
         data = hashlib.sha256(key_json).hexdigest().encode() + b"\n" + key_json
         if name not in names or archive.store.read(name) != data:
             archive.store.replace(name, data)

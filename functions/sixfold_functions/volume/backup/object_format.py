@@ -97,9 +97,11 @@ class ObjectBuilder:
             self._end_block()
 
     def _end_block(self) -> None:
-        first_lsn, last_lsn = self._batches[0].first_lsn, self._batches[-1].last_lsn
+        first_lsn = self._batches[0].first_lsn
+        last_lsn = self._batches[-1].last_lsn
         self._parts.append((first_lsn, last_lsn, _encoder.encode(self._batches)))
-        self._batches, self._block_bytes = [], 0
+        self._batches = []
+        self._block_bytes = 0
 
     def finish(self) -> tuple[ObjectHead, bytes]:
         """Finishes the object, which must not be empty. Returns its header and its complete bytes."""

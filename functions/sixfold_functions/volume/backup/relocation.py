@@ -177,7 +177,8 @@ def _copy(data_dir: Path, volume: str, old_url: str, url: str, progress: Progres
             (source_item for source_item in listed if source_item.name not in copied_names),
             key=lambda source_item: _copy_rank(source_item.name),
         )
-        is_complete, total_bytes = True, sum(source_item.size for source_item in items)
+        is_complete = True
+        total_bytes = sum(source_item.size for source_item in items)
         for item, copied_bytes in zip(
             items, itertools.accumulate(source_item.size for source_item in items), strict=True
         ):

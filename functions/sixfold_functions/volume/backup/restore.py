@@ -111,7 +111,8 @@ def build_logs(
                 if isinstance(last, VolumeRedoBatch):
                     progress(last.first_lsn + len(last.payloads) - 1)
                 elif origin.first_lsn > 1 and not origin.shared:
-                    lsn, epoch = origin.first_lsn - 1, origin.first_backlink_epoch
+                    lsn = origin.first_lsn - 1
+                    epoch = origin.first_backlink_epoch
                     for builder in builders:
                         builder.node.reset_log([], LogEnd(lsn, epoch, lsn, epoch), clock_ms=origin.at_ms)
         for builder in builders:
@@ -147,7 +148,9 @@ def read_event_groups(origin: VolumeRestored, source: Archive) -> Iterator[tuple
         size += len(values[-1])
         if size >= GROUP_BYTES:
             yield group, values
-            group, values, size = [], [], 0
+            group = []
+            values = []
+            size = 0
     if group:
         yield group, values
 

@@ -197,7 +197,8 @@ def read_part(archive: Archive, snapshot: Snapshot, number: int) -> bytes:
 
     Raises StoreError or ObjectDamagedError.
     """
-    data, location = _read_raw_part(archive, snapshot, number), _describe_part(snapshot, archive.url, number)
+    data = _read_raw_part(archive, snapshot, number)
+    location = _describe_part(snapshot, archive.url, number)
     backup_object = BackupObject(0, number, number, 0, 0)
     [batch] = object_format.decode_batches(data, location, backup_object=backup_object, volume=_format_owner(snapshot))
     if bool(batch.consistency_points) != (number == snapshot.parts):

@@ -174,7 +174,8 @@ async def _build_request(process: Process, archive: Archive, at_ms: int | None, 
     Raises RestoreError if the backup does not cover the time `at_ms`, or if this system still has files or events of
     the volume.
     """
-    volume, bus = archive.volume, process.require_bus()
+    volume = archive.volume
+    bus = process.require_bus()
     target_ms = await asyncio.to_thread(restore.choose_time, archive, at_ms, or_earlier=or_earlier)
     await bus.create_topics(topics.build_specs(volume))
     redo = placement.topics(volume).redo

@@ -164,7 +164,9 @@ class BackupService:
         backup's location has changed. `former_urls` has the URLs of earlier locations. The nodes keep records for them
         until this backup has reported its progress.
         """
-        self._is_continuous, self._has_moved, self._former_urls = True, has_moved, former_urls
+        self._is_continuous = True
+        self._has_moved = has_moved
+        self._former_urls = former_urls
         async with self._node_client, self._members:
             if ready is not None:
                 ready()
@@ -257,7 +259,8 @@ class BackupService:
 
         Raises StoreError, BackupError, ObjectDamagedError or BusError.
         """
-        membership, requested_at_ms = self._members.membership, clocks.now_ms(self._clock)
+        membership = self._members.membership
+        requested_at_ms = clocks.now_ms(self._clock)
         acks = await self._filter_current_timeline(await self._source.fetch_statuses(status_timeout_s))
         assert self._tail is not None
         self._is_empty = bool(acks) and not any((self._tail.last_lsn, *(ack.complete_lsn for ack in acks)))
@@ -298,12 +301,14 @@ class BackupService:
         now = self._clock.monotonic()
         if now - self._compacted_at < self._settings.compact_every_s:
             return False
-        self._compacted_at, self._key_offsets = now, None  # a key may have been deleted from the store
+        self._compacted_at = now
+        self._key_offsets = None  # a key may have been deleted from the store
         return await self._compact(acks)
 
     async def _sync_keys(self, commit_lsn: int) -> None:
         """Stores the data keys that the records up to `commit_lsn` need. Publishes those that the topic has lost."""
-        archive, partition = self._archive, key_topic.get_partition(self._archive.volume)
+        archive = self._archive
+        partition = key_topic.get_partition(self._archive.volume)
         offsets = (await self._bus.written_offsets([partition]))[partition]
         if offsets == self._key_offsets:
             return
@@ -354,12 +359,14 @@ class BackupService:
         Also reads again where the backup ends, if that may have changed. Raises FencedError if all nodes still belong
         to the old volume that the restore replaced.
         """
-        archive, epoch = self._archive, max((ack.epoch for ack in acks), default=self._epoch)
+        archive = self._archive
+        epoch = max((ack.epoch for ack in acks), default=self._epoch)
         if self._tail is None or epoch != self._epoch or archive.timeline != self._timeline:
             await asyncio.to_thread(archive.refresh)
             self._tail = await asyncio.to_thread(archive.read_tail)
             self._is_same_volume = self._is_same_volume and archive.timeline == self._timeline
-            self._epoch, self._timeline = epoch, archive.timeline
+            self._epoch = epoch
+            self._timeline = archive.timeline
         if 0 < epoch < archive.first_epoch:
             raise FencedError(archive)
         return [ack for ack in acks if ack.epoch >= archive.first_epoch]
@@ -463,7 +470,8 @@ class BackupService:
                 size += sum(map(len, batch.payloads))
             if size >= OBJECT_BYTES_MAX:
                 await self._upload(pending_batches)
-                pending_batches, size = [], 0
+                pending_batches = []
+                size = 0
         await self._upload(pending_batches)
 
     def _select_next_batches(

@@ -96,7 +96,8 @@ def _load_records(data: str | None, file: Path | None, count: int | None, size: 
 
 def _watch_interrupt() -> asyncio.Event:
     """Returns an asyncio event that is set by the first Ctrl-C. A second Ctrl-C stops the command at once."""
-    loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    interrupted = asyncio.Event()
 
     def on_interrupt() -> None:
         interrupted.set()

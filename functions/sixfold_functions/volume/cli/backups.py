@@ -169,7 +169,8 @@ async def _compare_with_nodes(
     process: Process, backup: archive.Archive
 ) -> tuple[list[str], list[backup_verify.Finding]]:
     """Compares the backup with all storage nodes. Returns the nodes that replied, and the differences."""
-    bus, registry = process.require_bus(), process.registry
+    bus = process.require_bus()
+    registry = process.registry
     async with NodeClient(bus, registry=registry, clock=process.clock, volume=backup.volume) as client:
         members = (await discovery.load(bus, registry, backup.volume))[0].membership
         client.set_membership(members)

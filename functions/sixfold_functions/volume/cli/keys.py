@@ -67,7 +67,8 @@ async def rotate(process: Process, volume: VolumeOption = placement.DEFAULT_VOLU
 
 
 async def _load_keyring(process: Process, volume: str) -> Keyring:
-    bus, settings = process.require_bus(), read_settings({}, os.environ, process.data_dir)
+    bus = process.require_bus()
+    settings = read_settings({}, os.environ, process.data_dir)
     await bus.create_topics(topics.build_specs(volume))
     keyring = Keyring(bus, registry=process.registry, volume=volume, clock=process.clock, settings=settings)
     await keyring.reload()

@@ -220,7 +220,8 @@ async def request_scrub(
     Returns the last report of each node. The callback `on_report` gets every report. Stops waiting if no node sends a
     report for `silence_s` seconds.
     """
-    bus, names = process.require_bus(), placement.topics(volume)
+    bus = process.require_bus()
+    names = placement.topics(volume)
     results = TopicPartition(names.node_replies, 0)
     partitions = {
         node_placement.node: node_placement.partition

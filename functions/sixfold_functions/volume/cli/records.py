@@ -304,7 +304,8 @@ async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int
 
 async def _wait_for_stop(replica: VolumeReplica, stopping: asyncio.Event) -> None:
     """Waits until `stopping` is set. If `replica` fails first, raises its error."""
-    ended, stopped = asyncio.create_task(replica.wait_closed()), asyncio.create_task(stopping.wait())
+    ended = asyncio.create_task(replica.wait_closed())
+    stopped = asyncio.create_task(stopping.wait())
     try:
         await asyncio.wait([ended, stopped], return_when=asyncio.FIRST_COMPLETED)
         if ended.done():

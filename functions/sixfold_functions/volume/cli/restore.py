@@ -132,7 +132,8 @@ def delete(
 async def _delete(ctx: typer.Context, volume: str, *, force: bool) -> None:
     specs = topics.build_specs(volume)
     async with base.process(ctx) as process:
-        bus, data_dir = process.require_bus(), process.data_dir
+        bus = process.require_bus()
+        data_dir = process.data_dir
         existing = await bus.topics()
         if (
             not any(spec.name in existing for spec in specs)

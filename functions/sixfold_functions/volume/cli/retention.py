@@ -89,7 +89,8 @@ def _parse_amount(text: str | None, pattern: re.Pattern[str], units: dict[str, i
 
 async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | None) -> Rule:
     async with base.process(ctx) as process:
-        bus, registry = process.require_bus(), process.registry
+        bus = process.require_bus()
+        registry = process.registry
         if limits is not None:
             await set_rule(bus, volume, *limits, clock=process.clock)
             return Rule(volume=volume, age_ms=limits[0], bytes=limits[1])
@@ -112,7 +113,8 @@ async def set_rule(bus: Bus, volume: str, age_ms: int, bytes_max: int, *, clock:
 
 def format_rule(rule: Rule) -> str:
     """Formats a retention rule for users."""
-    age, size = f"the last {rule.age_ms / 3_600_000:g} h", f"the newest {rule.bytes / (1 << 30):g} GiB of a node's log"
+    age = f"the last {rule.age_ms / 3_600_000:g} h"
+    size = f"the newest {rule.bytes / (1 << 30):g} GiB of a node's log"
     limits = [text for text, limit in ((age, rule.age_ms), (size, rule.bytes)) if limit]
     if not limits:
         return f"volume {rule.volume} keeps all its records"
@@ -173,7 +175,8 @@ async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry
                 f"volume {volume}: no node responds; start them: {placement.start_command(volume)}"
             )
         longest = max(replies, key=lambda reply: (reply.status.commit_lsn, -reply.compacted_lsn))
-        commit_lsn, compacted_lsn = longest.status.commit_lsn, min(reply.compacted_lsn for reply in replies)
+        commit_lsn = longest.status.commit_lsn
+        compacted_lsn = min(reply.compacted_lsn for reply in replies)
         if before.isdecimal():
             first_lsn = int(before)
         else:

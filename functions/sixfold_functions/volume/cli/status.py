@@ -18,7 +18,8 @@ from sixfold_functions.volume.status import BackupState, NodeState, ReplicaState
 BAR_ROWS = 6
 ZONE_COLUMNS = 26
 """Width of a zone. Three zones fit side by side into a terminal of 80 columns."""
-NARROW_COLUMNS, WIDE_COLUMNS = 22, 32
+NARROW_COLUMNS = 22
+WIDE_COLUMNS = 32
 """Widths of the zones while a node is being replaced: one zone then has three nodes and needs more columns."""
 TABLE_ROWS_MAX = 1000
 PAGE_ROWS = 5000

@@ -23,7 +23,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 MAGIC = b"\xf6S6\x01"
 """The start of each encrypted record. No UTF-8 text starts like this."""
 KEY_ID_BYTES = 8
-_SALT_BYTES, _NONCE_BYTES, _TAG_BYTES = 16, 12, 16
+_SALT_BYTES = 16
+_NONCE_BYTES = 12
+_TAG_BYTES = 16
 _SALT_START = len(MAGIC) + KEY_ID_BYTES
 _NONCE_START = _SALT_START + _SALT_BYTES
 _HEADER_BYTES = _NONCE_START + _NONCE_BYTES

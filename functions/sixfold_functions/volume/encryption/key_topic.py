@@ -53,7 +53,8 @@ async def read(bus: Bus, registry: TypeRegistry, volume: str) -> list[VolumeKeyA
 
 async def publish(bus: Bus, clock: clocks.Clock, volume: str, keys: Iterable[VolumeKeyAdded]) -> None:
     """Durably adds `keys` to those of `volume`. Raises BusError."""
-    topic, source = placement.topics(volume).keys, f"/volumes/{volume}/keys"
+    topic = placement.topics(volume).keys
+    source = f"/volumes/{volume}/keys"
     records = [publisher.create_record(key, source=source, clock=clock, partition=0, topic=topic) for key in keys]
     if records:
         await bus.publish(records)

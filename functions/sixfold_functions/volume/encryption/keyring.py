@@ -75,7 +75,8 @@ class Keyring:
         """Reads the wrapped keys again. Does not need KMS."""
         if not self._is_database:
             async with self._reloading:
-                self.keys, self._is_loaded = await self._read_keys(), True
+                self.keys = await self._read_keys()
+                self._is_loaded = True
 
     async def add_key(self, kms_key: str) -> VolumeKeyAdded:
         """Publishes a new data key under the KMS key `kms_key`, and returns it.
@@ -83,10 +84,13 @@ class Keyring:
         If `kms_key` is empty, publishes that the volume is not encrypted. Either counts only if it agrees with the
         topic's first event, so check `is_encrypted` afterwards.
         """
-        key_id, arn, wrapped_key = key_topic.NO_KEY + uuid.uuid4().hex, "", b""
+        key_id = key_topic.NO_KEY + uuid.uuid4().hex
+        arn = ""
+        wrapped_key = b""
         if kms_key:
             data_key = await self._create_provider(self.volume).generate(kms_key)
-            arn, wrapped_key = data_key.kms_key, data_key.blob
+            arn = data_key.kms_key
+            wrapped_key = data_key.blob
             key_id = hashlib.sha256(wrapped_key).digest()[: cipher.KEY_ID_BYTES].hex()
         key = VolumeKeyAdded(
             key_id=key_id,

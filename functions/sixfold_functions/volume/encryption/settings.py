@@ -41,7 +41,8 @@ def read_settings(
     values = {
         name: options.get(name.lower().replace("_", "-")) or environment.get(PREFIX + name, "") for name in VARIABLES
     }
-    role, token_file = values["KMS_ROLE"], values["KMS_TOKEN_FILE"]
+    role = values["KMS_ROLE"]
+    token_file = values["KMS_TOKEN_FILE"]
     if bool(role) != bool(token_file):
         raise errors.UsageError(
             "--kms-role and --kms-token-file must be used together, because the token proves who may assume "

@@ -172,13 +172,12 @@ class Acceptor(Generic[P]):
             self.last_truncation = event
             return False
         if changed:
-            self.epoch, self.writer = event.epoch, ""
-            self._epoch_start_lsn, self._reported_durable_lsn, self._admitted_lsn, self._last_batch_ms = (
-                None,
-                0,
-                None,
-                0,
-            )
+            self.epoch = event.epoch
+            self.writer = ""
+            self._epoch_start_lsn = None
+            self._reported_durable_lsn = 0
+            self._admitted_lsn = None
+            self._last_batch_ms = 0
             self.epoch_start = None
             self.prefix.drop_out_of_order()
         match event:  # most events are batches
@@ -204,7 +203,8 @@ class Acceptor(Generic[P]):
     def _truncate(self, event: VolumeLogTruncated) -> bool:
         if self._epoch_start_lsn is not None:
             return False
-        self._epoch_start_lsn, self.epoch_start = event.durable_lsn, event
+        self._epoch_start_lsn = event.durable_lsn
+        self.epoch_start = event
         if self.log_epoch == event.source_epoch:
             self.prefix.truncate(event.durable_lsn)  # both logs are prefixes of the same log
         else:
@@ -255,7 +255,8 @@ class Acceptor(Generic[P]):
         membership = from_event(event)
         if membership.key <= self.membership.key:
             return False
-        self.membership, self.membership_event = membership, event
+        self.membership = membership
+        self.membership_event = event
         return True
 
     def _apply_batch(self, event: VolumeRedoBatch, location: P) -> bool:
@@ -309,7 +310,8 @@ class Acceptor(Generic[P]):
         self._durable_lsn = max(self._durable_lsn, self._reported_durable_lsn)
         self.prefix.release(self.commit_lsn)
         if self._admitted_lsn is not None and self.prefix.complete_lsn >= self._admitted_lsn:
-            self._joining, self._admitted_lsn = 0, None
+            self._joining = 0
+            self._admitted_lsn = None
 
     @property
     def knows_epoch_start(self) -> bool:
@@ -390,13 +392,22 @@ class Acceptor(Generic[P]):
 
     def restore(self, state: NodeState[P]) -> None:
         """Sets the storage node's state to `state`, which comes from a checkpoint."""
-        self.incarnation, self.epoch, self.writer = state.incarnation, state.epoch, state.writer
-        self.log_epoch, self._epoch_start_lsn = state.log_epoch, state.epoch_start_lsn
-        self._durable_lsn, self._reported_durable_lsn = state.durable_lsn, state.reported_durable_lsn
-        self._joining, self._admitted_lsn = state.joining, state.admitted_lsn
-        self.clock_ms, self.low_water_lsn = state.clock_ms, state.low_water_lsn
-        self.backup_lsn, self.trimmed_lsn = state.backup_lsn, state.trimmed_lsn
-        self.epoch_start, self.origin, self._last_batch_ms = state.epoch_start, state.origin, state.last_batch_ms
+        self.incarnation = state.incarnation
+        self.epoch = state.epoch
+        self.writer = state.writer
+        self.log_epoch = state.log_epoch
+        self._epoch_start_lsn = state.epoch_start_lsn
+        self._durable_lsn = state.durable_lsn
+        self._reported_durable_lsn = state.reported_durable_lsn
+        self._joining = state.joining
+        self._admitted_lsn = state.admitted_lsn
+        self.clock_ms = state.clock_ms
+        self.low_water_lsn = state.low_water_lsn
+        self.backup_lsn = state.backup_lsn
+        self.trimmed_lsn = state.trimmed_lsn
+        self.epoch_start = state.epoch_start
+        self.origin = state.origin
+        self._last_batch_ms = state.last_batch_ms
         self.membership_event = state.membership
         self.membership = INITIAL if state.membership is None else from_event(state.membership)
         self.prefix.restore(state.prefix)

@@ -210,10 +210,8 @@ class GossipPlan:
         if self._round is None:
             if now - self._since < self._wait_s:
                 return None
-            self._round, self._peer_statuses = (
-                list(self._peers) if summary.has_gap else sorted(self._unchecked_peers),
-                {},
-            )
+            self._round = list(self._peers) if summary.has_gap else sorted(self._unchecked_peers)
+            self._peer_statuses = {}
             self._rng.shuffle(self._round)
         self._outstanding = self._choose_next_request(summary, now)
         return self._outstanding
@@ -243,7 +241,9 @@ class GossipPlan:
         return records > self._timing.large_gap_records
 
     def _pause(self, now: float, wait_s: float) -> None:
-        self._round, self._since, self._wait_s = None, now, wait_s
+        self._round = None
+        self._since = now
+        self._wait_s = wait_s
 
     def _choose_next_request(self, summary: LogSummary, now: float) -> PeerRequest | None:
         for peer, status in sorted(self._peer_statuses.items(), key=lambda peer_status: -peer_status[1].complete_lsn):

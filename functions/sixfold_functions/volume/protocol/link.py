@@ -89,7 +89,8 @@ class FrameReader:
     def feed(self, data: bytes) -> list[Frame]:
         """Returns the frames that `data` completes. Raises LinkError."""
         data = self._rest + data
-        frames, start = [], 0
+        frames = []
+        start = 0
         while len(data) - start >= _HEADER.size:
             (
                 magic,

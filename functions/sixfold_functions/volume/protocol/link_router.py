@@ -155,8 +155,10 @@ class LinkRouter:
 
     def tick(self, durable_lsn: int, durable_at_ms: int) -> list[VolumeRedoBatch]:
         """Sends the spares what they lack, if that is due. Returns the result of `pop_durable`, if that is due."""
-        is_idle, is_stalled = self._sent_lsn == self._ticked_lsn, durable_lsn < self._ticked_lsn
-        self._ticks, self._ticked_lsn = self._ticks + 1, self._sent_lsn
+        is_idle = self._sent_lsn == self._ticked_lsn
+        is_stalled = durable_lsn < self._ticked_lsn
+        self._ticks = self._ticks + 1
+        self._ticked_lsn = self._sent_lsn
         if is_idle or is_stalled or self._ticks % SPARE_TICKS == 0:
             self.flush()
         return self.pop_durable(durable_lsn, durable_at_ms) if is_idle or self._ticks % READER_TICKS == 0 else []
@@ -170,7 +172,9 @@ class LinkRouter:
 
     def _pop_merged(self, durable_lsn: int, durable_at_ms: int) -> VolumeRedoBatch:
         first, total_bytes = self._unread.popleft()
-        last, payloads, points = first, list(first.payloads), list(first.consistency_points)
+        last = first
+        payloads = list(first.payloads)
+        points = list(first.consistency_points)
         while self._unread:
             batch, size = self._unread[0]
             total_bytes += size

@@ -105,8 +105,13 @@ class ContiguousLog(Generic[P]):
 
         All records up to `floor` must be durable. Batches after a gap are dropped too, and are fetched again later.
         """
-        self._entries, self._ends, self._staged, self._islands = [], [], [], {}
-        self._base, self._floor, self.end = None, floor, floor
+        self._entries = []
+        self._ends = []
+        self._staged = []
+        self._islands = {}
+        self._base = None
+        self._floor = floor
+        self.end = floor
 
     @property
     def complete_lsn(self) -> int:
@@ -302,9 +307,12 @@ class ContiguousLog(Generic[P]):
 
     def restore(self, state: PrefixState[P]) -> None:
         """Restores the in-memory list of the batches that a storage node has. `state` comes from a checkpoint."""
-        self._floor, self._base, self.seen_lsn = state.floor, state.base, state.seen_lsn
+        self._floor = state.floor
+        self._base = state.base
+        self.seen_lsn = state.seen_lsn
         self.end = self._floor
-        self._entries, self._staged = list(state.entries), list(state.staged)
+        self._entries = list(state.entries)
+        self._staged = list(state.staged)
         self._islands = {entry.first_lsn: entry for entry in state.out_of_order}
         self._ends = []
         for entry in self._entries:

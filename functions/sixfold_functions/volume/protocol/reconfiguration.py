@@ -86,7 +86,8 @@ class MembershipNotifier:
 
     def poll_due_nodes(self, tracker: QuorumTracker, now: float) -> list[str]:
         """Returns the storage nodes to which the volume's current list of members must be sent now."""
-        membership, epoch = tracker.membership, tracker.epoch
+        membership = tracker.membership
+        epoch = tracker.epoch
         due = [
             ack.node
             for ack in tracker.acks.values()
@@ -104,7 +105,8 @@ class MembershipNotifier:
     def _claim_notification(self, ack: VolumeNodeAcknowledged, membership: Membership, now: float) -> bool:
         if not needs_membership(ack, membership):
             return False
-        ack_id, attempts = (ack.incarnation, ack.sequence), 0
+        ack_id = (ack.incarnation, ack.sequence)
+        attempts = 0
         notification = self._notifications.get(ack.node)
         if notification is not None and notification.key == membership.key:
             attempts = notification.attempts if notification.ack_id == ack_id else 0

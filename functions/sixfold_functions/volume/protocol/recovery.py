@@ -119,7 +119,9 @@ class Recovery:
         """Starts or restarts the recovery. Returns the new epoch."""
         self.newest_seen = max(self.newest_seen, newest_known, self.epoch)
         self.epoch = compute_next_epoch(self.newest_seen, self.tag)
-        self.reports, self.epoch_start, self._grace_until = {}, None, None
+        self.reports = {}
+        self.epoch_start = None
+        self._grace_until = None
         self._transition(RecoveryEvent.STARTED)
         return self.epoch
 

@@ -73,12 +73,14 @@ def _encode_long_array(numbers: Sequence[int]) -> bytes:
     """
     if not numbers:
         return _EMPTY
-    number, last = numbers[0], numbers[-1]
+    number = numbers[0]
+    last = numbers[-1]
     if number < 64 or last - number != len(numbers) - 1 or numbers != list(range(number, last + 1)):
         return _encode_array(len(numbers), b"".join(map(_encode_long, numbers)))
     parts: list[bytes] = []
     while number <= last:
-        upper, end = _encode_varint(number >> 6), min(last, number | 63)
+        upper = _encode_varint(number >> 6)
+        end = min(last, number | 63)
         parts += upper.join(_LOWER[number & 63 : (end & 63) + 1]), upper
         number = end + 1
     return _encode_array(len(numbers), b"".join(parts))
@@ -122,7 +124,8 @@ def encode_ack(ack: VolumeNodeAcknowledged) -> bytes:
 
     The result is the same as from Sixfold's general Avro encoder, but the bytes of repeated field values are cached.
     """
-    long, text = _encode_long_cached, _encode_text_cached
+    long = _encode_long_cached
+    text = _encode_text_cached
     return b"".join(
         (
             _ACK_CODEC.prefix,
@@ -160,10 +163,12 @@ class _AvroCursor:
         self.position = position
 
     def read_long(self) -> int:
-        data, position = self.data, self.position
+        data = self.data
+        position = self.position
         byte = data[position]
         position += 1
-        number, shift = byte & 0x7F, 7
+        number = byte & 0x7F
+        shift = 7
         while byte & 0x80:
             byte = data[position]
             position += 1
@@ -215,7 +220,11 @@ def decode_header(data: bytes) -> VolumeRedoBatch | None:
     long = cursor.read_long
     try:
         volume = cursor.read_text()
-        epoch, origin_epoch, first_lsn, backlink_lsn, backlink_epoch = long(), long(), long(), long(), long()
+        epoch = long()
+        origin_epoch = long()
+        first_lsn = long()
+        backlink_lsn = long()
+        backlink_epoch = long()
         count, _ = cursor.skip_array()
         points, end = cursor.skip_array()
         last = [cursor.read_last_long(end)] if points else []
@@ -261,12 +270,10 @@ class AckDecoder:
             return None
         cursor = _AvroCursor(data, len(_ACK_CODEC.prefix))
         try:
-            volume, node, incarnation, sequence = (
-                cursor.read_text(),
-                cursor.read_text(),
-                cursor.read_long(),
-                cursor.read_long(),
-            )
+            volume = cursor.read_text()
+            node = cursor.read_text()
+            incarnation = cursor.read_long()
+            sequence = cursor.read_long()
             rest = data[cursor.position :]
             if self._last is not None and rest == self._rest:
                 return msgspec.structs.replace(
@@ -276,5 +283,6 @@ class AckDecoder:
         except (IndexError, ValueError):
             return None
         assert isinstance(ack, VolumeNodeAcknowledged)
-        self._rest, self._last = rest, ack
+        self._rest = rest
+        self._last = ack
         return ack

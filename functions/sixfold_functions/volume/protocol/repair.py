@@ -79,7 +79,8 @@ class RepairPlan:
         large_gap_delay_s: float = 3.0,
     ) -> None:
         self._delay_s = {NodeProgress.CURRENT: delay_s, NodeProgress.FILLING: 0.0, NodeProgress.BEHIND: behind_s}
-        self._large_gap_records, self._large_gap_delay_s = large_gap_records, large_gap_delay_s
+        self._large_gap_records = large_gap_records
+        self._large_gap_delay_s = large_gap_delay_s
         """Limit for "many" missing records, and the time without progress after which the writer sends them itself."""
         self._retry_s = retry_s
         self._silence_s_max = silence_s_max
@@ -95,9 +96,11 @@ class RepairPlan:
         if gap is None or gap.need.progress is not need.progress:
             self._gaps[ack.node] = _Gap(need, now, now)
             return
-        gap.acked_at, gap.probe_count = now, 0
+        gap.acked_at = now
+        gap.probe_count = 0
         if gap.need != need:
-            gap.need, gap.since = need, now
+            gap.need = need
+            gap.since = now
             is_caught_up = need.progress is NodeProgress.CURRENT and not need.first_lsn
             if is_caught_up or need.first_lsn > gap.sent_lsn:
                 gap.tried_at = None  # all records that were sent have arrived
@@ -137,7 +140,8 @@ class RepairPlan:
                 actions.append(RepairAction(node, admission=True))
             else:
                 actions.append(RepairAction(node, truncation=True))
-            gap.tried_at, gap.sent_lsn = now, 0
+            gap.tried_at = now
+            gap.sent_lsn = 0
         return actions
 
     def _is_due(self, gap: _Gap, ack: VolumeNodeAcknowledged, now: float) -> bool:
@@ -153,7 +157,8 @@ class RepairPlan:
     def on_sent(self, node: str, last_lsn: int, now: float) -> None:
         """Notes that `node` was sent its missing records up to `last_lsn`. It may still lack later ones."""
         if (gap := self._gaps.get(node)) is not None:
-            gap.tried_at, gap.sent_lsn = now, max(gap.sent_lsn, last_lsn)
+            gap.tried_at = now
+            gap.sent_lsn = max(gap.sent_lsn, last_lsn)
 
     def retain_nodes(self, nodes: Collection[str]) -> None:
         """Stops tracking the missing records of all storage nodes that are not in `nodes`."""

@@ -195,7 +195,8 @@ class Replica:
         """
         if epoch <= self.epoch:
             return
-        self.epoch, self.received_lsn = epoch, self.durable_lsn
+        self.epoch = epoch
+        self.received_lsn = self.durable_lsn
         retained_lsn = max(retained_lsn, self.durable_lsn)
         buffered, self._buffered, self._buffered_records, self._buffered_bytes = self._buffered, {}, 0, 0
         for batch in buffered.values():
@@ -262,7 +263,8 @@ class Replica:
                 )
                 return
             self._deliver(batch)
-            self._end_lsn, self._end_origin = last_lsn, batch.origin_epoch
+            self._end_lsn = last_lsn
+            self._end_origin = batch.origin_epoch
             if self._buffered:  # batches that start inside a merged one would stay forever, and hide later gaps
                 for first_lsn in sorted(self._buffered.keys() & range(batch.first_lsn + 1, last_lsn + 1)):
                     self._buffer_batch(self._pop_batch(first_lsn))
@@ -273,7 +275,9 @@ class Replica:
             count = point - batch.first_lsn + 1
             self._open.extend(batch.payloads[start:count])
             self._points.append(ConsistencyPoint(self.delivered_lsn + 1, self._open))
-            self.delivered_lsn, self._open, start = point, [], count
+            self.delivered_lsn = point
+            self._open = []
+            start = count
         self._open.extend(batch.payloads[start:])
 
     def pop_applicable(self) -> list[ConsistencyPoint]:

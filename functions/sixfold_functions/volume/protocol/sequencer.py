@@ -44,7 +44,8 @@ class WriterLimits:
             return "an append needs at least one record"
         largest = size = len(records[0])
         if len(records) > 1:
-            largest, size = max(map(len, records)), sum(map(len, records))
+            largest = max(map(len, records))
+            size = sum(map(len, records))
         if largest - overhead_bytes > self.record_bytes_max:
             return f"a record has {largest - overhead_bytes} bytes; the maximum is {self.record_bytes_max}"
         if size > self.window_bytes_max or len(records) > self.ahead_records_max:
@@ -126,7 +127,9 @@ class Sequencer(Generic[T]):
         `last_origin_epoch` is the epoch in which the record at `durable_lsn` was first written. `clock_ms` is the
         highest timestamp that the nodes have stored. All new timestamps are higher.
         """
-        self._epoch, self._last_origin, self._clock_ms = epoch, last_origin_epoch, clock_ms + 1
+        self._epoch = epoch
+        self._last_origin = last_origin_epoch
+        self._clock_ms = clock_ms + 1
         self.last_lsn = self.durable_lsn = durable_lsn
 
     @property
@@ -193,7 +196,8 @@ class Sequencer(Generic[T]):
         payloads: list[bytes] = []
         points: list[int] = []
         requests: list[tuple[AppendRequestRef, int, int]] = []
-        first_lsn, records_max = self.last_lsn + 1, min(limits.batch_records_max, free_records)
+        first_lsn = self.last_lsn + 1
+        records_max = min(limits.batch_records_max, free_records)
         count_max = min(records_max, limits.batch_appends_max, self._compute_half_backlog() or records_max)
         size = self._take_single(payloads, requests, count_max)
         points.extend(range(first_lsn, first_lsn + len(payloads)))
@@ -220,7 +224,8 @@ class Sequencer(Generic[T]):
             if append.request:
                 requests.append((append.request, append.last_lsn, len(append.records)))
         batch = RedoBatch(first_lsn, self._last_origin, payloads, points, requests, size, self.issue_timestamp(now_ms))
-        self.last_lsn, self._last_origin = batch.last_lsn, self._epoch
+        self.last_lsn = batch.last_lsn
+        self._last_origin = self._epoch
         self._window.append(batch)
         self._window_bytes += size
         return batch
@@ -232,13 +237,18 @@ class Sequencer(Generic[T]):
 
         Returns the bytes moved. This fast path handles most appends; a batch has about a thousand of them.
         """
-        waiting, sent, lsn, size, size_max = self._waiting, self._sent, self.last_lsn, 0, self._limits.batch_bytes_max
+        waiting = self._waiting
+        sent = self._sent
+        lsn = self.last_lsn
+        size = 0
+        size_max = self._limits.batch_bytes_max
         while waiting and len(payloads) < count_max:
             append = waiting[0]
             if len(append.records) > 1 or size + append.payload_bytes > size_max:
                 break
             lsn += 1
-            append.first_lsn, append.batched_count = lsn, 1
+            append.first_lsn = lsn
+            append.batched_count = 1
             size += append.payload_bytes
             payloads.append(append.records[0])
             if append.request is not None:
@@ -261,7 +271,9 @@ class Sequencer(Generic[T]):
         self.durable_lsn = max(self.durable_lsn, durable_lsn)
         while self._window and self._window[0].last_lsn <= self.durable_lsn:
             self._window_bytes -= self._window.popleft().payload_bytes
-        durable_appends, sent, durable_lsn = [], self._sent, self.durable_lsn
+        durable_appends = []
+        sent = self._sent
+        durable_lsn = self.durable_lsn
         while sent and sent[0].first_lsn + len(sent[0].records) <= durable_lsn + 1:
             durable_appends.append(sent.popleft())
         return durable_appends

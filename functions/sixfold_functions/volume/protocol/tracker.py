@@ -69,7 +69,9 @@ class QuorumTracker:
 
     def start_epoch(self, epoch: int) -> None:
         """Starts `epoch`. From now on, only acknowledgements from this epoch make records durable."""
-        self.epoch, self.durable_lsn, self._before_lsn = epoch, 0, 0
+        self.epoch = epoch
+        self.durable_lsn = 0
+        self._before_lsn = 0
 
     def on_ack(self, ack: VolumeNodeAcknowledged) -> bool:
         """Handles an acknowledgement. Returns True if the durable LSN increased."""

@@ -367,7 +367,8 @@ class VolumeReplica:
         The block gets a function that returns this LSN. That function raises ReadPointLostError once the volume no
         longer keeps the state.
         """
-        key, lsn = object(), self._applied_lsn
+        key = object()
+        lsn = self._applied_lsn
         self._read_points[key] = lsn
 
         def get_read_point() -> int:

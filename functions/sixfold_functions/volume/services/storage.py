@@ -39,7 +39,9 @@ async def run_storage(process: Process) -> None:
     name = process.options.get("node", "")
     volume = process.options.get("volume", placement.DEFAULT_VOLUME)
     pace = scrub.parse_rate(process.options.get("scrub-mb-per-s") or os.environ.get(scrub.RATE_VARIABLE))
-    bus, disk, directory = process.require_bus(), OsDisk(), get_node_directory(process.data_dir, volume, name)
+    bus = process.require_bus()
+    disk = OsDisk()
+    directory = get_node_directory(process.data_dir, volume, name)
     await bus.create_topics(topics.build_specs(volume))
     view, _ = await discovery.load(bus, process.registry, volume)
     announced = view.membership
@@ -56,7 +58,8 @@ async def run_storage(process: Process) -> None:
     origin = await restore.read_origin(bus, volume, name, process.registry) if name in placement.NODES else None
     if process.stopping.is_set():
         return
-    now_ms, has_run = clocks.now_ms(process.clock), bool(view.registered)
+    now_ms = clocks.now_ms(process.clock)
+    has_run = bool(view.registered)
     if origin is not None:
         await _restore_first_records(process, origin, name, directory, now_ms=now_ms, has_run=has_run)
     free_space = FreeSpace(directory, name, process.clock)
@@ -115,7 +118,8 @@ async def _restore_first_records(
     node start without records that the backup has deleted. Raises the errors of the function
     `restore.build_logs`.
     """
-    volume, registry = origin.volume, process.registry
+    volume = origin.volume
+    registry = process.registry
     if not _is_empty(directory, volume, name, registry, now_ms):
         return
     structlog.get_logger().info(

@@ -32,7 +32,8 @@ async def run_writer(process: Process) -> None:
     if not zones.is_multi_zone():
         await _serve_as_writer(process, volume)
         return
-    bus, log = process.require_bus(), structlog.get_logger().bind(volume=volume)
+    bus = process.require_bus()
+    log = structlog.get_logger().bind(volume=volume)
     await bus.create_topics(topics.build_specs(volume))
     process.ready()
     while not process.stopping.is_set():

@@ -73,7 +73,8 @@ class AncestorLog:
         """
         if self.origin is None:
             return LogEnd()
-        lsn, epoch = self.origin.first_lsn - 1, self.origin.first_backlink_epoch
+        lsn = self.origin.first_lsn - 1
+        epoch = self.origin.first_backlink_epoch
         return LogEnd(lsn, epoch, lsn, epoch)
 
     async def prepare(self, request: VolumeReadRequested) -> None:
@@ -89,7 +90,8 @@ class AncestorLog:
 
         The method `read_batch` reads the batch for such a reference. Raises LogDamagedError.
         """
-        first_lsn, last_lsn = max(first_lsn, self.start.last_lsn + 1), min(last_lsn, self.last_lsn)
+        first_lsn = max(first_lsn, self.start.last_lsn + 1)
+        last_lsn = min(last_lsn, self.last_lsn)
         if first_lsn <= last_lsn:
             for event in self._read_between(first_lsn, last_lsn):
                 yield index.BatchLocation(segment_log.FrameLocation(0, event.first_lsn), 0)

@@ -79,7 +79,9 @@ class LogStartFile:
                 file.close()
         except OSError as error:
             raise disk.write_error(error, self._directory, self._label) from error
-        self.segment, self.lsn, self._slot = segment, lsn, 1 - self._slot
+        self.segment = segment
+        self.lsn = lsn
+        self._slot = 1 - self._slot
 
     def confirm(self) -> None:
         """Writes the start of the log to the file again, unchanged, and syncs the file. Raises LogFailedError.
@@ -120,7 +122,8 @@ _ACKNOWLEDGED = struct.Struct(">IQ")
 
 def decode_acknowledged(data: bytes) -> tuple[int, int]:
     """Returns the segment and its size from the content of the file `acknowledged`; (0, 0) if it is new or damaged."""
-    fields, checksum = data[: _ACKNOWLEDGED.size], data[_ACKNOWLEDGED.size : _ACKNOWLEDGED.size + 4]
+    fields = data[: _ACKNOWLEDGED.size]
+    checksum = data[_ACKNOWLEDGED.size : _ACKNOWLEDGED.size + 4]
     if zlib.crc32(fields).to_bytes(4, "big") != checksum:
         return 0, 0
     segment, size = _ACKNOWLEDGED.unpack(fields)

@@ -98,7 +98,10 @@ def _encode_parts(entries: Iterable[FrameEntry]) -> list[bytes]:
 
 def decode_entries(body: bytes) -> list[FrameEntry]:
     """Splits the body of a frame into its entries."""
-    entries, position, end, unpack = [], 0, len(body), _ENTRY.unpack_from
+    entries = []
+    position = 0
+    end = len(body)
+    unpack = _ENTRY.unpack_from
     while position < end:
         kind, offset, size = unpack(body, position)
         position += ENTRY_HEAD_BYTES

@@ -132,7 +132,8 @@ class GarbageCollector:
         self._log_start.advance(segment, compacted_lsn)
         self._log.delete_before(segment)
         self._checkpoints = {number: cached for number, cached in self._checkpoints.items() if number > segment}
-        remaining_rows, deleted_rows = len(self._rows) - checkpoint.index_rows, checkpoint.index_rows - self._rows.base
+        remaining_rows = len(self._rows) - checkpoint.index_rows
+        deleted_rows = checkpoint.index_rows - self._rows.base
         if deleted_rows >= max(self.rows_min, remaining_rows):
             self._rows.truncate_prefix(checkpoint.index_rows, checkpoint.node.prefix.floor.last_lsn)
         structlog.get_logger().info(

@@ -97,7 +97,8 @@ class Gossip:
 
     async def _run_requests(self, first: PeerRequest) -> None:
         """Sends the request `first` to another node, and then further requests until none is due."""
-        before, request = self._node.acceptor.prefix.complete_lsn, first
+        before = self._node.acceptor.prefix.complete_lsn
+        request = first
         while True:
             self._client.set_membership(self._membership)
             if self.plan.exceeds_writer_repair(request.records):
@@ -130,7 +131,8 @@ class Gossip:
         Returns a new request whose field `peer` names the node whose reply was used last, and its status.
         The status is None if no node sent usable records.
         """
-        last_lsn, status = request.first_lsn + request.records - 1, None
+        last_lsn = request.first_lsn + request.records - 1
+        status = None
         read_ahead = node_client.ReadAhead(
             functools.partial(
                 self._read_any, [request.peer, *(peer for peer in self._list_peers() if peer != request.peer)]

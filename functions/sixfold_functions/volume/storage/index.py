@@ -113,14 +113,19 @@ class Index:
             self.has_damage = False
             return
         if not head.first_lsn:
-            self.base, self.base_lsn, self._skip = head.location.frame.position, head.last_lsn, ROW_BYTES
+            self.base = head.location.frame.position
+            self.base_lsn = head.last_lsn
+            self._skip = ROW_BYTES
 
     def trim(self, rows: int, last_lsn: int) -> bool:
         """Removes the index rows from the row number `rows` on. The row before them must end at `last_lsn`.
 
         Returns False if the file does not have these rows. The caller must then empty the index (method `restart`).
         """
-        file, self._tail, self._written, self._read = self._require_file(), [], rows, (0, 0)
+        file = self._require_file()
+        self._tail = []
+        self._written = rows
+        self._read = (0, 0)
         try:
             is_valid = rows >= self.base and file.size() >= self._compute_position(rows) and self.last_lsn == last_lsn
         except disk.LogDamagedError:
@@ -138,7 +143,11 @@ class Index:
 
         The next row that is added gets the row number `rows`, and describes the records that follow the LSN `last_lsn`.
         """
-        self._tail, self._written, self.base, self.base_lsn, self._read = [], rows, rows, last_lsn, (0, 0)
+        self._tail = []
+        self._written = rows
+        self.base = rows
+        self.base_lsn = last_lsn
+        self._read = (0, 0)
         self._skip = ROW_BYTES if rows or last_lsn else 0
         try:
             self._require_file().truncate(0)
@@ -158,7 +167,8 @@ class Index:
         new = self._path.with_name(self._path.name + _NEW)
         try:
             with contextlib.ExitStack() as on_failure:
-                source, target = self._require_file(), self._disk.open(new, create=True)
+                source = self._require_file()
+                target = self._disk.open(new, create=True)
                 on_failure.callback(target.close)
                 target.truncate(0)
                 target.append(_encode_row(_build_header_row(rows, last_lsn)))
@@ -172,7 +182,10 @@ class Index:
                 return False
             raise disk.write_error(error, self._directory, self._label) from error
         source.close()
-        self._file, self.base, self.base_lsn, self._skip = target, rows, last_lsn, ROW_BYTES
+        self._file = target
+        self.base = rows
+        self.base_lsn = last_lsn
+        self._skip = ROW_BYTES
         try:
             self._disk.sync_directory(self._directory)
         except OSError as error:
@@ -243,7 +256,8 @@ class Index:
 
     def repair(self, number: int, row: IndexRow) -> None:
         """Overwrites the damaged index row `number` with `row`. Raises LogFailedError."""
-        file, self._read = self._require_file(), (0, 0)
+        file = self._require_file()
+        self._read = (0, 0)
         try:
             file.write_at(self._compute_position(number), _encode_row(row))
             file.fdatasync()

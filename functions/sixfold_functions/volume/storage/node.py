@@ -136,7 +136,9 @@ class StorageNode:
         registry: TypeRegistry,
         segment_bytes_max: int = segment_log.SEGMENT_BYTES_MAX,
     ) -> None:
-        self._disk, self._directory, self._registry = disk, directory, registry
+        self._disk = disk
+        self._directory = directory
+        self._registry = registry
         self._label = f"node {name} of volume {volume}"
         self._log = segment_log.SegmentLog(
             disk,
@@ -281,14 +283,16 @@ class StorageNode:
         """
         if not self.is_synced:
             return None
-        acceptor, location = self.acceptor, self._log.prepare_next_location()
+        acceptor = self.acceptor
+        location = self._log.prepare_next_location()
         entries: list[frames.FrameEntry] = []
         for frame in link_frames:
             if self._apply(frame.header, index.BatchLocation(location, len(entries))):
                 entries.append(frames.FrameEntry(frames.EntryKind.BATCH, self.position - 1, frame.value))
         if entries:
             self._append(entries)
-        last, end = link_frames[-1].header, acceptor.prefix.end
+        last = link_frames[-1].header
+        end = acceptor.prefix.end
         is_voting = last.epoch == acceptor.epoch == acceptor.log_epoch and not acceptor.joining
         if not is_voting or end.last_lsn < last.backlink_lsn + len(last.payloads):
             return None
@@ -369,12 +373,12 @@ class StorageNode:
         try:
             first = next(locations, None) if request.raw_batches else None
         except disk.LogDamagedError as damage:
-            first, locations, error = None, iter(()), str(damage)
+            first = None
+            locations = iter(())
+            error = str(damage)
         locations = locations if first is None else itertools.chain([first], locations)
-        values, batches = (
-            map(self.read_encoded, locations),
-            map(self.read_batch, locations),
-        )  # only one of the two is used
+        values = map(self.read_encoded, locations)
+        batches = map(self.read_batch, locations)  # only one of the two is used
         reply = build_read_reply(request, status, values, batches, last_lsn)
         reply = build_error_reply(reply, error) if error else reply
         reply = msgspec.structs.replace(

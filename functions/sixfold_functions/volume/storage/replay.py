@@ -119,7 +119,8 @@ class Replay:
             self.position = entry.offset
         elif entry.kind in frames.EVENT_TYPES:
             self._acceptor.apply(self._decode(entry), location)
-            self.position, self._rows.start_lsn = entry.offset + 1, self._shared.last_lsn
+            self.position = entry.offset + 1
+            self._rows.start_lsn = self._shared.last_lsn
         elif entry.kind is frames.EntryKind.REPAIRED:
             self._acceptor.apply(msgspec.structs.replace(self._decode(entry), epoch=self._acceptor.epoch), location)
         elif entry.kind is frames.EntryKind.LOST:

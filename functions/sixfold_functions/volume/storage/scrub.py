@@ -106,13 +106,17 @@ class Scrub:
         """Checks one segment file for damage, step by step. Yields the number of bytes read in each step."""
         if segment < self._log.first:
             return
-        size, position, read = self._log.get_size(segment), 0, 0
+        size = self._log.get_size(segment)
+        position = 0
+        read = 0
         expected = self._get_first_sequence(segment)
         sealed = segment == self._log.newest
         while position < size:
             frame = self._log.read_frame_at(FrameLocation(segment, position))
             if frame is not None and frame.sequence == expected:
-                position, expected, read = position + frame.size, expected + 1, read + frame.size
+                position = position + frame.size
+                expected = expected + 1
+                read = read + frame.size
                 sealed = sealed or (position == size and frame.entries[0].kind is frames.EntryKind.SEALED)
             else:
                 next_sequence, next_position = self._find_next_frame(segment, position, size, expected)
@@ -153,7 +157,9 @@ class Scrub:
 
     def check_rows(self, segment: int, *, last: bool) -> Iterator[int]:
         """Checks that the index rows up to `segment` point to the right batches. If `last` is true, checks all rows."""
-        rows, frame, read = self._repair.rows, None, 0
+        rows = self._repair.rows
+        frame = None
+        read = 0
         number = max(self.position.row, rows.base)
         frame_location: FrameLocation | None = None
         damaged = [(damage.segment, damage.start, damage.end) for damage in (*self.known_damages, *self.damages)]
@@ -174,7 +180,8 @@ class Scrub:
                     for damaged_segment, start, end in damaged
                 ):
                     if location != frame_location:
-                        frame_location, frame = location, self._log.read_frame_at(location)
+                        frame_location = location
+                        frame = self._log.read_frame_at(location)
                         read += frame.size if frame is not None else 0
                     if not self._points_to_batch(row, frame):
                         self.wrong_rows.append(number)
@@ -184,7 +191,8 @@ class Scrub:
                 yield 0
                 read = 0
                 if number < rows.base:
-                    number, end_lsn = rows.base, None
+                    number = rows.base
+                    end_lsn = None
         self.position = msgspec.structs.replace(self.position, row=number)
 
     def _points_to_batch(self, row: index.IndexRow, frame: frames.Frame | None) -> bool:
@@ -227,7 +235,8 @@ def repair_rows(repair: SegmentRepair, wrong: list[int]) -> Iterator[int]:
             if candidate is None:
                 raise disk.LogDamagedError(f"row {number} of the index points to a batch that no longer exists")
             rows.repair(number, candidate[0])
-            end_lsn, epoch = candidate[0].first_lsn - 1, candidate[1]
+            end_lsn = candidate[0].first_lsn - 1
+            epoch = candidate[1]
             del wrong[number - first]
 
 
@@ -363,7 +372,8 @@ class Scrubber:
             scrub = Scrub(self._repair, position)
             rate = max(scrub.count_remaining_bytes() * 1.1 / self._pace.period_s, self._pace.bytes_per_s_min)
             rate = min(rate, self._pace.bytes_per_s_max)
-            due_at, segment = self._clock.monotonic(), position.segment
+            due_at = self._clock.monotonic()
+            segment = position.segment
             for read in self._iter_steps(scrub):
                 self._record_damage(scrub)
                 if scrub.position.segment != segment:
@@ -393,7 +403,8 @@ class Scrubber:
     async def _scrub_on_request(self, request: VolumeScrubRequested) -> None:
         """Checks the whole log at full speed for a client, repairs damage, and reports the result."""
         scrub = Scrub(self._repair, ScrubPosition())
-        total, read = scrub.count_remaining_bytes(), 0
+        total = scrub.count_remaining_bytes()
+        read = 0
         before = {*self._waiting}, set(self._wrong_rows)
         for step in self._iter_steps(scrub):
             read += step
@@ -448,7 +459,8 @@ class Scrubber:
 
     async def _repair_found_damage(self) -> None:
         """Repairs damage that readers of the log have found, and retries failed repairs."""
-        log, rows = self._repair.log, self._repair.rows
+        log = self._repair.log
+        rows = self._repair.rows
         for segment in sorted(log.suspects):
             await self._check_segment(segment)
             log.suspects.discard(segment)
@@ -497,12 +509,15 @@ class Scrubber:
         return problem
 
     async def _repair_segments(self) -> str:
-        log, problem = self._repair.log, ""
+        log = self._repair.log
+        problem = ""
         if any(segment == log.newest for segment, _ in self._waiting):
             full = log.newest
             log.roll()  # the start of the next segment contains the known state
             await self._check_segment(full)
-        volume, own_name, members = self._node.acceptor.volume, self._node.acceptor.node, self._node.acceptor.membership
+        volume = self._node.acceptor.volume
+        own_name = self._node.acceptor.node
+        members = self._node.acceptor.membership
         async with NodeClient(self._bus, registry=self._registry, clock=self._clock, volume=volume) as client:
             client.set_membership(members)
             peers = list(await client.request_all([node for node in members.members if node != own_name]))

@@ -197,7 +197,8 @@ class SegmentLog:
         if end is not None and end.entries[0] == frames.seal(position):
             return
         # The segment was cut off or has no seal. Read it to find out.
-        head, following = self._read_first_frame(segment), self._read_first_frame(segment + 1)
+        head = self._read_first_frame(segment)
+        following = self._read_first_frame(segment + 1)
         self._sequence = head.sequence - 1 if head is not None else 0
         for _ in self._read_segment(segment):
             pass
@@ -298,7 +299,8 @@ class SegmentLog:
             self._files.create(segment)
         except OSError as error:
             raise self._write_error(error) from error
-        self._last, self._end = segment, 0
+        self._last = segment
+        self._end = 0
         self._write_header(segment)
 
     def build_header(self, segment: int) -> frames.FrameEntry:

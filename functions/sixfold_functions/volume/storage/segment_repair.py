@@ -101,7 +101,8 @@ class SegmentRepair:
     def iter_readable_frames(self) -> Iterator[tuple[FrameLocation, frames.Frame]]:
         """Yields the frames of each segment, up to its first damage. Skips segments that are deleted meanwhile."""
         for segment in range(self.log.first, self.log.newest + 1):
-            position, size = 0, self.log.get_size(segment) if segment >= self.log.first else 0
+            position = 0
+            size = self.log.get_size(segment) if segment >= self.log.first else 0
             while position < size and (frame := self.log.read_frame_at(FrameLocation(segment, position))) is not None:
                 yield FrameLocation(segment, position), frame
                 position += frame.size
@@ -140,7 +141,8 @@ class SegmentRepair:
             return False
         if missing.origins is not None:
             return (batch.backlink_epoch, batch.origin_epoch) == missing.origins
-        before, after = self.rows.find_row(missing.first_lsn - 1), self.rows.find_row(missing.last_lsn + 1)
+        before = self.rows.find_row(missing.first_lsn - 1)
+        after = self.rows.find_row(missing.last_lsn + 1)
         previous = self.read_batch_at(before.location) if before is not None else None
         following = self.read_batch_at(after.location) if after is not None else None
         return (
@@ -180,7 +182,8 @@ class SegmentRepair:
         if damage.start <= seal_at < damage.end:
             starts.add(seal_at)
         fillers = damage.last_sequence - damage.first_sequence + 1 - len(starts)
-        sequence, data = damage.first_sequence, b""
+        sequence = damage.first_sequence
+        data = b""
         bounds = [*sorted(starts), damage.end]
         for start, stop in itertools.pairwise(bounds):
             location = FrameLocation(damage.segment, start)
@@ -232,7 +235,8 @@ class SegmentRepair:
         new = path.with_name(path.name + TEMP_SUFFIX)
         self._check_not_deleted(damage)
         try:
-            source, target = self.disk.open(path), self.disk.open(new, create=True)
+            source = self.disk.open(path)
+            target = self.disk.open(new, create=True)
             try:
                 target.truncate(0)
                 head = disk.read_or_zeros(source, 0, STEP_BYTES)

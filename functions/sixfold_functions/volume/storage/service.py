@@ -55,7 +55,8 @@ def group_records(records: Sequence[Record]) -> Iterator[list[Record]]:
         size += len(record.value or b"")
         if size >= GROUP_BYTES_MAX:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group
 
@@ -87,10 +88,12 @@ class StorageService:
 
         `registered` is True if the membership topic already records that this node has had a log.
         """
-        name, volume = node.acceptor.node, node.acceptor.volume
+        name = node.acceptor.node
+        volume = node.acceptor.volume
         self._registered = registered
         self._bus = bus
-        self._node, self._free_space = node, free_space
+        self._node = node
+        self._free_space = free_space
         self._peer_replies: dict[asyncio.Task[None], int] = {}
         """Tasks that send replies to other nodes, with the partition of each."""
         self._registry = registry
@@ -277,7 +280,8 @@ class StorageService:
                     self._scrubber.request(request)
                 else:
                     await self._node.shared.prepare(request)
-                    reply, free_bytes = self._node.handle_read(request), self._free_space.measure_available_bytes()
+                    reply = self._node.handle_read(request)
+                    free_bytes = self._free_space.measure_available_bytes()
                     reply = msgspec.structs.replace(reply, damaged=self._scrubber.damaged, free_bytes=free_bytes)
                     await self._reply(reply, request.reply_partition)
 

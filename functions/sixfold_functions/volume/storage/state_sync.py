@@ -30,7 +30,8 @@ IDLE_POLL_INTERVAL_S = 3.0
 """The same while the node lacks nothing."""
 SYNC_DELAY_S = 1.0
 """How long a node lacks records before it asks its peers. The writer repairs small gaps sooner."""
-RETRY_S, RETRY_S_MAX = 2.0, 60.0
+RETRY_S = 2.0
+RETRY_S_MAX = 60.0
 """Delay before the peers are asked again after none could help; doubled each time, up to the maximum."""
 REPORT_INTERVAL_S = 1.0
 
@@ -42,10 +43,8 @@ def skip_to_peer_start(node: StorageNode, reply: VolumeReadReplied) -> VolumeNod
     record. It keeps its own log if it already has the record just before the peer's oldest. Returns the acknowledgement
     to send, or None if nothing changed.
     """
-    events, end = (
-        gossip.build_epoch_change_events(reply, gossip.summarize(node.acceptor, node.position)),
-        gossip.get_log_floor(reply),
-    )
+    events = gossip.build_epoch_change_events(reply, gossip.summarize(node.acceptor, node.position))
+    end = gossip.get_log_floor(reply)
     if events is None or end is None:
         return None
     if node.acceptor.prefix.has(end.last_lsn, end.origin_epoch):
@@ -94,7 +93,8 @@ class StateSync:
             await asyncio.gather(report_task, return_exceptions=True)
 
     async def _run(self) -> None:
-        before, has_checked = self._summarize_log(), False
+        before = self._summarize_log()
+        has_checked = False
         backoff = Backoff(RETRY_S, RETRY_S_MAX, rng=self._rng, jitter=(1.0, 2.0))
         due_at = self._clock.monotonic() + (0.0 if self._node.acceptor.joining else SYNC_DELAY_S)
         while True:
@@ -102,7 +102,8 @@ class StateSync:
             await self._clock.sleep(
                 POLL_INTERVAL_S if self._is_missing_records() or self._needed_lsn or not has_checked else idle_s
             )
-            summary, now = self._summarize_log(), self._clock.monotonic()
+            summary = self._summarize_log()
+            now = self._clock.monotonic()
             if summary.get_progress() != before.get_progress():
                 backoff.reset()
                 due_at = now + SYNC_DELAY_S

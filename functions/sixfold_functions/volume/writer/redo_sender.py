@@ -79,7 +79,8 @@ class PartitionSender:
 
         Removed nodes get only the events that are addressed to them.
         """
-        self._sets, self._members = membership.quorum_sets, membership.members
+        self._sets = membership.quorum_sets
+        self._members = membership.members
         self._partitions = {node_placement.node: node_placement.partition for node_placement in membership.placements}
         for node in self._partitions:
             self._queues.setdefault(node, _NodeQueue())
@@ -249,7 +250,8 @@ class RedoSender:
 
     def on_sent(self, batch: VolumeRedoBatch) -> None:
         """Notes that `batch` is on its way to all members."""
-        self.announced_lsn, self.sent_at = max(self.announced_lsn, batch.durable_lsn), self._clock.monotonic()
+        self.announced_lsn = max(self.announced_lsn, batch.durable_lsn)
+        self.sent_at = self._clock.monotonic()
 
     def _encode(self, event: Event) -> EncodedBatch:
         if isinstance(event, VolumeRedoBatch):
@@ -293,7 +295,8 @@ class RedoSender:
 
         All later records have a higher timestamp than this batch.
         """
-        first_lsn, backlink_epoch = self._sequencer.last_lsn + 1, self._sequencer.backlink_epoch
+        first_lsn = self._sequencer.last_lsn + 1
+        backlink_epoch = self._sequencer.backlink_epoch
         timestamp_ms = self._sequencer.issue_heartbeat_timestamp(clocks.now_ms(self._clock))
         return self.build_batch(sequencer.RedoBatch(first_lsn, backlink_epoch, [], [], [], 0, timestamp_ms))
 

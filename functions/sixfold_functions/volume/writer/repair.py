@@ -69,7 +69,9 @@ class GapRepair:
             first_lsn=action.first_lsn,
             last_lsn=action.last_lsn,
         )
-        epoch, lsn, size = self._tracker.epoch, action.first_lsn, 0
+        epoch = self._tracker.epoch
+        lsn = action.first_lsn
+        size = 0
         try:
             while lsn <= action.last_lsn and size < FILL_BYTES_MAX:
                 batches = self._redo.from_memory(lsn, action.last_lsn) or await self._read_from_any_node(action, lsn)

@@ -67,7 +67,8 @@ async def _search_first_lsn(
     source: VolumeReadReplied,
     is_retained: Callable[[VolumeRedoBatch, int], bool],
 ) -> int:
-    low, high = source.compacted_lsn + 1, source.status.commit_lsn + 1
+    low = source.compacted_lsn + 1
+    high = source.status.commit_lsn + 1
     while low < high:
         middle = (low + high) // 2
         try:

@@ -32,13 +32,15 @@ async def wait_until_no_writer(bus: Bus, volume: str, *, clock: clocks.Clock, rn
     last_end: int | None = None
     since_s = clock.monotonic()
     while True:
-        polled_at_s, end = clock.monotonic(), None
+        polled_at_s = clock.monotonic()
+        end = None
         with contextlib.suppress(BusError):
             end = (await bus.offsets(acks)).end
         if end == 0:
             return
         if end is None or end != last_end:
-            last_end, since_s = end, clock.monotonic()
+            last_end = end
+            since_s = clock.monotonic()
         elif polled_at_s - since_s >= silent_s:
             return
         await clock.sleep(POLL_INTERVAL_S)

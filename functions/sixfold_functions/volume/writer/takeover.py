@@ -71,7 +71,8 @@ class Takeover:
 
         Returns False if a node reports a newer epoch. The caller can then try again.
         """
-        recovery, log = self.recovery, structlog.get_logger().bind(volume=self.volume)
+        recovery = self.recovery
+        log = structlog.get_logger().bind(volume=self.volume)
         epoch = recovery.start()
         self.tracker.start_epoch(epoch)
         bump = VolumeEpochStarted(volume=self.volume, epoch=epoch, writer=self.writer_name)
@@ -114,13 +115,15 @@ class Takeover:
 
         Returns False after `stuck_s` without progress, or if a newer writer takes over.
         """
-        last_progress, since = -1, self.clock.monotonic()
+        last_progress = -1
+        since = self.clock.monotonic()
         while self.recovery.state is RecoveryState.CATCHING_UP:
             if self.tracker.is_established():
                 return True
             progress = sum(ack.complete_lsn + ack.missing_first_lsn for ack in self.tracker.acks.values())
             if progress != last_progress:
-                last_progress, since = progress, self.clock.monotonic()
+                last_progress = progress
+                since = self.clock.monotonic()
             elif self.clock.monotonic() - since > stuck_s:
                 return False
             await self.changed.next()
@@ -145,12 +148,15 @@ async def recover_results(
 
     Also returns the offset at which to continue reading requests from the topic `volume.append`.
     """
-    source, last_lsn = epoch_start.source, epoch_start.durable_lsn
-    announced_lsn, announced_offset = max(0, last_lsn - RESCAN_LSNS), 0
+    source = epoch_start.source
+    last_lsn = epoch_start.durable_lsn
+    announced_lsn = max(0, last_lsn - RESCAN_LSNS)
+    announced_offset = 0
     for record in await topics.read_last_records(bus, placement.topics(volume).durable, 1):
         event = topics.try_decode(registry, record)
         if isinstance(event, VolumeDurableAdvanced):
-            announced_lsn, announced_offset = event.durable_lsn, event.append_offset
+            announced_lsn = event.durable_lsn
+            announced_offset = event.append_offset
     results: list[announcer.RequestResult] = []
     lsn = announced_lsn + 1
     while lsn <= last_lsn:

@@ -99,17 +99,16 @@ class VolumeWriter:
         self._acked_at: dict[str, float] = {}
         self.channel = bus.channel(TopicPartition(self.topics.acks, 0))
         self.sender = redo_sender.PartitionSender(self.channel, self.topics.redo, volume.encode(), clock=self.clock)
-        self.sender.on_capacity, self.sender.on_fatal = self._send_gathered, self.fail
+        self.sender.on_capacity = self._send_gathered
+        self.sender.on_fatal = self.fail
         self.redo = redo_sender.RedoSender(
             self.sender, self.recovery, self.sequencer, volume=volume, source=self.source, clock=self.clock
         )
         self.read_points = retention.ReadPointRegistry(
             bus, registry=registry, clock=self.clock, volume=volume, backup_wait_s=self.settings.backup_wait_s
         )
-        self.redo.low_water, self.redo.retention_limits = (
-            self.read_points.compute_low_water,
-            self.read_points.compute_retention_limits,
-        )
+        self.redo.low_water = self.read_points.compute_low_water
+        self.redo.retention_limits = self.read_points.compute_retention_limits
         self.client = node_client.NodeClient(bus, registry=registry, clock=self.clock, volume=volume)
         self.announcer = announcer.Announcer(
             bus,
@@ -123,7 +122,8 @@ class VolumeWriter:
         self.links = links.WriterLinks(
             bus, self.channel, self.tracker, self.redo, volume=volume, source=self.source, clock=self.clock
         )
-        self.links.on_response, self.links.on_capacity = self._on_response, self._send_gathered
+        self.links.on_response = self._on_response
+        self.links.on_capacity = self._send_gathered
         self.links.on_idle = self.announcer.on_durable
         self.repairer = repair.GapRepair(
             self.client,
@@ -308,7 +308,8 @@ class VolumeWriter:
 
     async def _tick(self) -> None:
         """Runs the periodic work until cancelled: stall detection, repair of gaps, and heartbeats."""
-        dropped_seen, idle = 0, False
+        dropped_seen = 0
+        idle = False
         while True:
             if idle:
                 with contextlib.suppress(TimeoutError):
@@ -317,7 +318,8 @@ class VolumeWriter:
             else:
                 await self.clock.sleep(TICK_S)
             idle = False
-            now, dropped = self.clock.monotonic(), self.sender.dropped
+            now = self.clock.monotonic()
+            dropped = self.sender.dropped
             self.recovery.on_time(now)
             self.sender.check()
             self.announcer.check()

@@ -131,7 +131,8 @@ class Committer:
         return True
 
     def _apply(self, pending: _PendingWrite) -> list[int]:
-        store, write = self._store, pending.write
+        store = self._store
+        write = pending.write
         bases = [store.append(batch, write.producer, write.sequence) for batch in write.batches]
         self._group_offsets.put_state(pending.group, write.state)
         for partition, offset in write.offsets:
@@ -572,7 +573,8 @@ class Broker:
 
 
 def _reject(session: Session, request: protocol.Request, error: errors.SixfoldError) -> None:
-    kind, message = type(error).__name__, str(error)
+    kind = type(error).__name__
+    message = str(error)
     if isinstance(request, protocol.Join):
         session.push(protocol.Joined(consumer=request.consumer, assigned=[], kind=kind, message=message))
     elif isinstance(request, protocol.Fetch):

@@ -117,7 +117,9 @@ class PendingCalls:
     def restart_timeout(self, call: PendingCall) -> None:
         """Restarts the timeout of `call`, a write that raised InDoubtError. The method `wait_for_reply` can then wait again."""
         loop = asyncio.get_running_loop()
-        call.awaited, call.sends, call.sent_s = True, 1, loop.time()
+        call.awaited = True
+        call.sends = 1
+        call.sent_s = loop.time()
         if self._timer is None:
             self._timer = loop.call_later(self._silence_max_s, self._check_timeouts)
 
@@ -195,7 +197,8 @@ class PendingCalls:
             reason += ". The records may or may not be stored"
         future = call.future
         if call.keep_after_timeout:
-            call.future, call.awaited = asyncio.get_running_loop().create_future(), False
+            call.future = asyncio.get_running_loop().create_future()
+            call.awaited = False
             future.set_exception(InDoubtError(reason, call))
         else:
             future.set_exception(BusUnavailableError(reason))

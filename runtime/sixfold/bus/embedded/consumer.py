@@ -197,7 +197,8 @@ class _InDoubtCommit(NamedTuple):
 
 async def scan_state(broker: connection.BrokerConnection, request: protocol.ScanState) -> list[tuple[bytes, bytes]]:
     """Returns all rows that `request` selects. The broker sends them in pages."""
-    rows, has_more = list[tuple[bytes, bytes]](), True
+    rows = list[tuple[bytes, bytes]]()
+    has_more = True
     while has_more and len(rows) != request.limit:
         start = rows[-1][0] + b"\0" if rows else request.start
         limit = None if request.limit is None else request.limit - len(rows)
@@ -399,7 +400,9 @@ class BaseConsumer:
         self._check_open()
         if self._group is None and (state or offsets):
             raise errors.UsageError("this consumer has no group to commit for; give `assign` a group")
-        state, offsets, offset_metadata = state or {}, offsets or {}, metadata or {}
+        state = state or {}
+        offsets = offsets or {}
+        offset_metadata = metadata or {}
         validation.check_commit(state, offsets, offset_metadata)
         if not (records or state or offsets):
             return

@@ -198,7 +198,8 @@ class EmbeddedImporter:
 
     def _append(self, batch: changes.Batch) -> None:
         log = self._get_log(batch.topic_id, batch.partition)
-        base, payload = batch.base_offset, batch.payload
+        base = batch.base_offset
+        payload = batch.payload
         entries = [
             offset_and_entry
             for offset_and_entry in record_batch.decode_entries(payload, base)

@@ -390,7 +390,8 @@ class Coordinator:
 
     def _apply_action(self, name: str, action: RebalanceAction) -> None:
         member = self._members[action.member]
-        consumer, partitions = member.join.consumer, list(action.partitions)
+        consumer = member.join.consumer
+        partitions = list(action.partitions)
         if action.member in self._disconnected:  # not connected: the partition is freed at the deadline
             if action.kind is ActionKind.REVOKE:
                 self._loop.call_later(member.join.revoke_timeout_s, self._expire, name, action)

@@ -32,7 +32,8 @@ COMMITTED_FILE = "log.committed"
 _VFS = "cksmvfs"
 _COMMITTED = struct.Struct(">II")
 """The number of frames, and its CRC-32."""
-_WAL_HEADER_BYTES, _FRAME_HEADER_BYTES = 32, 24
+_WAL_HEADER_BYTES = 32
+_FRAME_HEADER_BYTES = 24
 
 
 @functools.cache

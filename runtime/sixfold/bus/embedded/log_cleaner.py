@@ -134,7 +134,8 @@ class Compaction:
             length = len(key or b"") + len(bytes(value)) + len(bytes(headers))
             if chunk and size + length > self._batch_bytes_max:
                 packed.append(_build_row(chunk))
-                chunk, size = [], 0
+                chunk = []
+                size = 0
             chunk.append(retained_record)
             size += length
         if chunk:
@@ -157,7 +158,9 @@ class Compaction:
 
 
 def _build_row(chunk: list[tuple[int, _Entry, BatchRow]]) -> BatchRow:
-    base, last, source = chunk[0][0], chunk[-1][0], chunk[-1][2]
+    base = chunk[0][0]
+    last = chunk[-1][0]
+    source = chunk[-1][2]
     payload = _encoder.encode(([offset - base for offset, _, _ in chunk], [entry for _, entry, _ in chunk]))
     return BatchRow(base, last, source.timestamp_seen, source.bytes_total, payload)
 

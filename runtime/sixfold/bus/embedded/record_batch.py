@@ -28,7 +28,9 @@ _ARRAYS = (list, tuple)
 
 def encode_record(record: NewRecord, timestamp_ms: int) -> bytes:
     """Encodes a record for a batch. Raises UsageError for wrong types, which readers could not decode."""
-    key, value, headers = record.key, record.value, record.headers
+    key = record.key
+    value = record.value
+    headers = record.headers
     try:
         is_valid = (
             (value is None or type(value) is bytes)
@@ -177,7 +179,8 @@ class BatchBuilder:
         """
         positions: list[Position] = [_NO_POSITION] * self._count
         for batch, base in zip(self._batches, bases, strict=True):
-            topic, partition_index = batch.topic, batch.partition_index
+            topic = batch.topic
+            partition_index = batch.partition_index
             for offset, index in enumerate(batch.indexes, base):
                 # Takes half the time of Position(topic, number, offset), which would be half of the loop's time.
                 positions[index] = _new_tuple(Position, (topic, partition_index, offset))
@@ -192,7 +195,8 @@ def check_batch(batch: protocol.Batch, spec: TopicSpec, now_ms: int) -> None:
     try:
         distances, entries = _decoder.decode(batch.payload)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        distances, entries = None, []
+        distances = None
+        entries = []
     timestamps_ms = [timestamp_ms for _, _, timestamp_ms, _ in entries]
     is_complete = distances is None and 0 < len(entries) == batch.count
     if not is_complete or min(timestamps_ms) < 0 or max(timestamps_ms) != batch.timestamp_max_ms:

@@ -359,7 +359,9 @@ class Store:
             get_row_id_range(log.id),
         ):
             if last >= log.end:
-                log.end, log.bytes_total, log.timestamp_seen = last + 1, total, timestamp_seen
+                log.end = last + 1
+                log.bytes_total = total
+                log.timestamp_seen = timestamp_seen
         self.logs[log.id] = log
 
     def _on_wal_commit(self, _connection: apsw.Connection, _database: str, pages: int) -> int:
@@ -500,7 +502,8 @@ class Store:
         """Offset of the first record with `timestamp_ms` or a later timestamp; the end if there is none."""
         log = self.logs[partition]
         first, last = get_row_id_range(partition)
-        low, high = log.start, log.end
+        low = log.start
+        high = log.end
         while low < high:  # binary search for the first batch whose running maximum reaches the timestamp
             middle = (low + high) // 2
             row = self.execute(
@@ -543,7 +546,8 @@ class Store:
     def truncate(self, partition: int, start: int) -> None:
         """Deletes all batches before the offset `start`, at which a batch must start. Must run in a transaction."""
         log = self.get_for_update(partition)
-        log.start, log.head = start, None
+        log.start = start
+        log.head = None
         first, _ = get_row_id_range(partition)
         self.execute("DELETE FROM batches WHERE position >= ? AND position < ?", (first, first + start))
         self.execute(
@@ -554,7 +558,8 @@ class Store:
     def mark_compacted(self, partition: int, end: int) -> None:
         """Records that the partition is compacted up to the offset `end`. Call it inside a transaction."""
         log = self.get_for_update(partition)
-        log.clean, log.dirty_since_ms = end, 0
+        log.clean = end
+        log.dirty_since_ms = 0
         self.execute("UPDATE partitions SET clean_offset = ? WHERE id = ?", (end, partition))
 
     def count_bytes_between(self, partition: int, start: int, end: int) -> int:

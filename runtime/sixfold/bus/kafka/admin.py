@@ -84,10 +84,8 @@ class TopicAdmin:
         # Resolving the names does not count towards the time limits.
         servers = await connection.find_reachable_brokers(self._bootstrap, self._settings.connect_timeout_s)
         started_s = self._clock.monotonic()
-        deadline, final_deadline = (
-            started_s + self._settings.connect_timeout_s,
-            started_s + self._settings.response_timeout_s,
-        )
+        deadline = started_s + self._settings.connect_timeout_s
+        final_deadline = started_s + self._settings.response_timeout_s
         while True:
             client = AIOKafkaAdminClient(
                 request_timeout_ms=int(self._settings.request_timeout_s * 1000),

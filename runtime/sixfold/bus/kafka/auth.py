@@ -197,7 +197,8 @@ class Credentials:
                 raise errors.UsageError(
                     f"expected settings for {self._security.protocol}, found {security.protocol}; restart to change it"
                 )
-            self._options, self._security = build_options(security), security
+            self._options = build_options(security)
+            self._security = security
         except errors.UsageError as error:
             if not self._options:
                 raise

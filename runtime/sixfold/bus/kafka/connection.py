@@ -55,7 +55,8 @@ async def find_reachable_brokers(bootstrap: str, timeout_s: float, dns_timeout_s
     if len(addresses) < 2:
         return bootstrap
     probes = {asyncio.create_task(probe_broker(address, timeout_s, dns_timeout_s)): address for address in addresses}
-    pending, reachable = set(probes), list[str]()
+    pending = set(probes)
+    reachable = list[str]()
     try:
         while pending and not reachable:
             finished_tasks, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)

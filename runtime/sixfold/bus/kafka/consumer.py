@@ -544,7 +544,8 @@ class KafkaConsumer:
         atomic: bool = False,
         sources: Collection[TopicPartition] = (),
     ) -> None:
-        state, offsets = state or {}, offsets or {}
+        state = state or {}
+        offsets = offsets or {}
         client = self._require_client()
         if self._group is None and (offsets or state):
             raise errors.UsageError("offsets and state belong to a group; give `assign` one")
@@ -576,7 +577,8 @@ class KafkaConsumer:
 
     @property
     def is_transferring(self) -> bool:
-        client, coordinator = self._client, self._commit_coordinator
+        client = self._client
+        coordinator = self._commit_coordinator
         if coordinator.sending_count or coordinator.tables.is_restoring:
             return True
         return client is not None and pacing.is_transferring(client)
@@ -606,7 +608,8 @@ class KafkaConsumer:
     def _get_store(self, table: str, partition: int) -> store.PartitionStore | None:
         self._check_state(table, partition)
         if self._stores_assignment is not self._membership.owned:
-            self._stores_assignment, self._stores = self._membership.owned, {}
+            self._stores_assignment = self._membership.owned
+            self._stores = {}
         partition_store = self._commit_coordinator.tables.get_partition(table, partition)
         if partition_store is not None:
             self._stores[table, partition] = partition_store

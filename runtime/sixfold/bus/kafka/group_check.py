@@ -119,7 +119,8 @@ async def _fetch_members(client: Any, group: str) -> list[_Member]:
     response = await aiokafka_internals.send_request(client, DescribeGroupsRequest([group]), node)
     code, _, state, protocol_type, protocol, members, *_ = response.groups[0]
     if code == aiokafka_internals.GROUP_ID_NOT_FOUND:  # as Kafka itself reports a new group from version 6 on
-        state, members = "Dead", []
+        state = "Dead"
+        members = []
     elif code:
         raise kafka.for_code(code)(group)
     if members and (protocol_type != "consumer" or protocol not in ("", PROTOCOL)):

@@ -69,7 +69,8 @@ async def restore_offsets(context: ClientContext, group: str, saved: bytes) -> N
     topics = msgspec.msgpack.decode(saved, type=dict[str, _SavedTopic]) if saved else {}
     if not topics:
         return
-    committed, versions = await context.admin.committed(group), await context.admin.fetch_versions(topics)
+    committed = await context.admin.committed(group)
+    versions = await context.admin.fetch_versions(topics)
     expired = {
         TopicPartition(name, number): CommittedOffset(offset, metadata)
         for name, topic in topics.items()

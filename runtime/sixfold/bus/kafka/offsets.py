@@ -141,10 +141,8 @@ class OffsetReader:
         client = await self.get_client()
         with connection.translate_errors(self._bootstrap, "reading the offsets of partitions"):
             async with asyncio.timeout(self._settings.leader_timeout_s):
-                first, last = (
-                    await _lookup_with_retry(fetch_start_offsets, client, partitions),
-                    await _lookup_with_retry(fetch_end_offsets, client, partitions),
-                )
+                first = await _lookup_with_retry(fetch_start_offsets, client, partitions)
+                last = await _lookup_with_retry(fetch_end_offsets, client, partitions)
         return {partition: Offsets(first[partition], last[partition]) for partition in partitions}
 
     async def fetch_written_ranges(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, Offsets]:

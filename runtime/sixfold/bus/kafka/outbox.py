@@ -25,7 +25,8 @@ class Outbox:
 
     def clear(self) -> None:
         """Forgets failed commits, because their partitions are revoked."""
-        self._failed_appends, self._stored = [], {}
+        self._failed_appends = []
+        self._stored = {}
 
     @contextlib.asynccontextmanager
     async def publish(self, records: Sequence[NewRecord], check_owned: OwnershipCheck) -> AsyncIterator[None]:
@@ -58,7 +59,8 @@ class Outbox:
 
     def _take_stored(self, records: Sequence[NewRecord]) -> tuple[list[NewRecord], list[NewRecord]]:
         """Returns the records that are not stored and those that are. Forgets the latter."""
-        missing, stored = list[NewRecord](), list[NewRecord]()
+        missing = list[NewRecord]()
+        stored = list[NewRecord]()
         for record in records:
             if copies := self._stored.get(id(record)):
                 stored.append(copies.pop())

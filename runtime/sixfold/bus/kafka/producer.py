@@ -148,7 +148,8 @@ class KafkaProducer:
 
     async def _wait_for_partition_count(self, name: str) -> None:
         """Checks the cached partition count of a topic if it is old. No error tells a producer of new partitions."""
-        topic, now_s = self._admin.get_cached(name), self._clock.monotonic()
+        topic = self._admin.get_cached(name)
+        now_s = self._clock.monotonic()
         if topic is None or now_s - topic.confirmed_at_s < self._settings.partitions_age_s_max:
             return
         if name not in self._confirmations:

@@ -17,8 +17,10 @@ from aiokafka.record.memory_records import MemoryRecords
 
 from sixfold.bus.base import NewRecord, Record, TopicPartition
 
-PRODUCE, PRODUCE_VERSION = 0, 7
-FETCH, FETCH_VERSION = 1, 11
+PRODUCE = 0
+PRODUCE_VERSION = 7
+FETCH = 1
+FETCH_VERSION = 11
 
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")

@@ -191,7 +191,8 @@ class Sender:
         aiokafka_internals.track_topic(self.producer, append.partition.topic)
         if self._is_transactional:
             aiokafka_internals.add_partition_to_transaction(self.producer, append.partition)
-        append.queued_s, append.finished = self._loop.time(), self._loop.create_future()
+        append.queued_s = self._loop.time()
+        append.finished = self._loop.create_future()
         queue = self._queues.get(append.partition)
         if queue is None:
             queue = self._queues[append.partition] = _Queue()
@@ -269,7 +270,8 @@ class Sender:
         if wake_s < self._wake_s:
             if self._wake_timer is not None:
                 self._wake_timer.cancel()
-            self._wake_s, self._wake_timer = wake_s, self._loop.call_later(delay_s, self._wake)
+            self._wake_s = wake_s
+            self._wake_timer = self._loop.call_later(delay_s, self._wake)
 
     def _wake(self) -> None:
         self._wake_s = math.inf  # uvloop may call this a little early, so the time does not tell whether it has run
@@ -290,7 +292,8 @@ class Sender:
         last = batch.appends[-1]
         has_more = last is not queue.appends[-1] or len(last.offsets) + last.in_flight < len(last.records)
         request.is_full |= has_more and room_bytes < last.batch_bytes_max
-        queue.is_sending, queue.check_owned = True, last.check_owned
+        queue.is_sending = True
+        queue.check_owned = last.check_owned
         self._queues[partition] = self._queues.pop(partition)
         delivery = aiokafka_internals.enqueue_batch(self.producer, batch.builder, partition)
         delivery.add_done_callback(functools.partial(self._on_response, queue, batch, request))
@@ -300,11 +303,15 @@ class Sender:
         first = queue.appends[0]
         builder = aiokafka_internals.create_batch(self.producer, min(room_bytes, first.batch_bytes_max))
         append_record = aiokafka_internals.get_record_appender(builder)
-        appends, count = list[Append](), 0
+        appends = list[Append]()
+        count = 0
         for append in queue.appends:
             if count and (append.is_alone or first.is_alone or append.check_owned is not first.check_owned):
                 break
-            records, now_ms, start, count_before = append.records, append.now_ms, len(append.offsets), count
+            records = append.records
+            now_ms = append.now_ms
+            start = len(append.offsets)
+            count_before = count
             try:
                 for index in range(start, len(records)):
                     record = records[index]
@@ -327,7 +334,8 @@ class Sender:
         return _Batch(builder, appends, builder.size())
 
     def _on_response(self, queue: _Queue, batch: _Batch, request: _Request, delivery: asyncio.Future[Any]) -> None:
-        queue.is_sending, queue.check_owned = False, None
+        queue.is_sending = False
+        queue.check_owned = None
         if (error := delivery.exception()) is not None:
             self._on_rejected(batch, error)
         else:
@@ -366,7 +374,8 @@ class Sender:
             elif getattr(error, "errno", None) in _RECORD_CODES and len(batch.appends) > 1:
                 append.is_alone = True
             elif isinstance(error, _SIZE_ERRORS) and record_count > 1:
-                append.batch_bytes_max, append.is_alone = batch.size_bytes // 2, True
+                append.batch_bytes_max = batch.size_bytes // 2
+                append.is_alone = True
             else:
                 self._withdraw(append, error)
 

@@ -54,7 +54,8 @@ COMPRESSIONS = ("gzip", "snappy", "lz4", "zstd")
 _SECRETS = ("KEY_PASSWORD", "PASSWORD", "CLIENT_SECRET")
 _FILES = ("CA_FILE", "CERTIFICATE_FILE", "KEY_FILE")
 _TOKENS = ("TOKEN_COMMAND", "TOKEN_FILE", "TOKEN_URL")
-_TRUE, _FALSE = ("true", "yes", "1"), ("false", "no", "0")
+_TRUE = ("true", "yes", "1")
+_FALSE = ("false", "no", "0")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -139,7 +139,9 @@ def select_start(group: str, evidence: Evidence, change: leader_epochs.LogChange
     `change` compares the log of `evidence.latest` with the current one. Without it, the result keeps the old version
     of the log, so the first fetch repeats the comparison.
     """
-    partition, start, moved_offset = evidence.partition, evidence.latest, evidence.moved_offset
+    partition = evidence.partition
+    start = evidence.latest
+    moved_offset = evidence.moved_offset
     log = structlog.get_logger().bind(group=group, topic=partition.topic, partition=partition.partition)
     if start is not None and change is not None:
         start = _cut(group, partition, start, change)

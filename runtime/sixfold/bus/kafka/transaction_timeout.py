@@ -47,7 +47,8 @@ class TransactionTimeout:
     def observe(self, size_bytes: int, elapsed_s: float, now_s: float) -> None:
         """Notes that a transaction has ended after `elapsed_s`. `size_bytes` is 0 if it failed."""
         if elapsed_s >= SLOW_SHARE * self._usual_s:
-            self._long_until_s, self._fast_bytes = now_s + HOLD_S, 0
+            self._long_until_s = now_s + HOLD_S
+            self._fast_bytes = 0
         else:
             self._fast_bytes = max(self._fast_bytes, size_bytes, UNTRIED_BYTES_MAX if size_bytes else 0)
 

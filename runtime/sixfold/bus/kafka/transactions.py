@@ -253,7 +253,8 @@ class Transactions:
                 await producer.sender.producer.begin_transaction()
                 yield producer.sender
             except BaseException as error:  # the next commit opens it again, which also reveals the result of this one
-                elapsed_s, was_released = _now_s() - started_s, self._producers.get(first) is not producer
+                elapsed_s = _now_s() - started_s
+                was_released = self._producers.get(first) is not producer
                 cause = aiokafka_internals.get_sender_error(producer.sender.producer) or error
                 if not was_released:
                     del self._producers[first]
@@ -452,7 +453,8 @@ class CommitCoordinator:
             start = start_positions.select_start(self._group, entry, changes.get(entry.partition))
             if start is None:
                 continue
-            self._positions[entry.partition], self.epochs.logs[entry.partition] = start, start.log
+            self._positions[entry.partition] = start
+            self.epochs.logs[entry.partition] = start.log
             if entry.own is None or (entry.own.offset, entry.own.text) != (start.offset, start.text):
                 corrected[entry.partition] = start
         if fence and corrected:

@@ -35,7 +35,8 @@ from sixfold.gateway.routes import BODY_TIMEOUT_S
 FORM = "application/x-www-form-urlencoded"
 CBOR_PATH = "/service/{service}/operation/{operation}"
 _CBOR_PATH = re.compile(CBOR_PATH.format(service="([^/]+)", operation="([^/]+)"))
-_PROTOCOL_HEADER, _CBOR_PROTOCOL = "smithy-protocol", "rpc-v2-cbor"
+_PROTOCOL_HEADER = "smithy-protocol"
+_CBOR_PROTOCOL = "rpc-v2-cbor"
 
 
 class RequestTarget(NamedTuple):
@@ -324,7 +325,8 @@ class AwsEndpoint:
         if service is None and request.service in self._alternatives:
             raise AwsError(codec.unknown, self._alternatives[request.service])
         if operation is None or service is None or target.operation not in service.handlers:
-            name, version = target.operation[:NAME_CHARS_MAX], target.address.version[:NAME_CHARS_MAX]
+            name = target.operation[:NAME_CHARS_MAX]
+            version = target.address.version[:NAME_CHARS_MAX]
             raise AwsError(codec.unknown, f"Could not find operation {name} for version {version}")
         parameters = codec.parse_parameters(operation, target.content)
         if not service.validates:

@@ -64,7 +64,8 @@ def routes(
         message = f"Sixfold does not support this operation; it supports {', '.join(sorted(handlers))}"
         return _build_error_response(AwsError("UnknownOperationException", message), model, str(uuid.uuid4()))
 
-    methods, permission = ("GET", "POST", "PUT", "DELETE"), NoPermission("the response is always an error")
+    methods = ("GET", "POST", "PUT", "DELETE")
+    permission = NoPermission("the response is always an error")
     return [
         *operation_routes,
         Route(path=_ANY_OPERATION, endpoint=reject, methods=methods, allow=allow, permission=permission),
@@ -140,7 +141,8 @@ def _parse_parameters(operation: OperationModel, request: Request, body: bytes) 
 
 def _build_response(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> Response:
     shape = operation.output_shape
-    status, headers = operation.http.get("responseCode", 200), {"x-amzn-RequestId": request_id}
+    status = operation.http.get("responseCode", 200)
+    headers = {"x-amzn-RequestId": request_id}
     if shape is None:
         return Response(status_code=status, headers=headers)
     body_members = {}

@@ -26,7 +26,8 @@ from sixfold.gateway.routes import BODY_TIMEOUT_S
 SERVICE = "s3"
 PARTS_MAX = 10_000
 """Maximum number of parts of a multipart upload, as at AWS."""
-_CHUNKED, _UNSIGNED = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "UNSIGNED-PAYLOAD"
+_CHUNKED = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+_UNSIGNED = "UNSIGNED-PAYLOAD"
 """What clients sign instead of the body's hash if TLS protects the body."""
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _CHUNK_SIZE = re.compile(rb"[0-9a-fA-F]{1,8}")
@@ -87,7 +88,8 @@ def open_body(scope: Scope, receive: Receive) -> Receive:
     It raises Problem before the end of the body if the signed hash or a checksum does not match.
     """
     headers = Headers(scope=scope)
-    chunks, trailers = _receive_chunks(receive), dict[str, str]()
+    chunks = _receive_chunks(receive)
+    trailers = dict[str, str]()
     if headers["x-amz-content-sha256"] == _CHUNKED:
         chunks = _ChunkDecoder(chunks).decode(trailers)
         scope["headers"] = [(name, value) for name, value in scope["headers"] if name != b"content-length"]
@@ -148,7 +150,8 @@ async def verify_checksums(
             hasher.update(chunk)
         yield chunk
     for name, hasher in hashers.items():
-        expected, actual = headers.get(name) or trailers.get(name, ""), base64.b64encode(hasher.digest()).decode()
+        expected = headers.get(name) or trailers.get(name, "")
+        actual = base64.b64encode(hasher.digest()).decode()
         if actual != expected:
             raise build_error(400, "BadDigest", f"expected {name} {expected[:100]!r}, found {actual}; upload it again")
 

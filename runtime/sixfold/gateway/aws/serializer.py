@@ -91,7 +91,8 @@ def serialize_rest_error(error: AwsError, model: ServiceModel, status: int) -> b
 
 def serialize_query(operation: OperationModel, result: Mapping[str, Any], request_id: str) -> bytes:
     """Encodes an operation's result as an XML response of AWS's query protocol."""
-    name, shape = operation.name, operation.output_shape
+    name = operation.name
+    shape = operation.output_shape
     inner = ""
     if shape is not None:
         wrapper = str(shape.serialization.get("resultWrapper", f"{name}Result"))

@@ -98,7 +98,8 @@ def _test_members(test: Test | None, members: Callable[[Any], Iterable[Any]]) ->
 
 
 def _compile_structure_test(shape: StructureShape) -> Test:
-    required, members = tuple(shape.required_members), shape.members
+    required = tuple(shape.required_members)
+    members = shape.members
     tests: dict[str, Test | None] = {}
     """Checks by member, created at first use, because a structure may contain itself."""
 
@@ -145,7 +146,8 @@ def _find_value_violations(shape: Shape, value: Any, path: str) -> Iterator[Viol
 
 
 def _build_constraints(shape: Shape) -> Iterator[tuple[Test, str]]:
-    minimum, maximum = shape.metadata.get("min"), shape.metadata.get("max")
+    minimum = shape.metadata.get("min")
+    maximum = shape.metadata.get("max")
     if shape.type_name in ("string", "blob", "list", "map"):
         if minimum is not None:
             yield lambda value: len(value) >= minimum, f"Member must have length greater than or equal to {minimum}"
@@ -157,7 +159,8 @@ def _build_constraints(shape: Shape) -> Iterator[tuple[Test, str]]:
         if maximum is not None:
             yield lambda value: value <= maximum, f"Member must have value less than or equal to {maximum}"
     if isinstance(shape, StringShape):
-        pattern, enum = shape.metadata.get("pattern"), frozenset(shape.enum)
+        pattern = shape.metadata.get("pattern")
+        enum = frozenset(shape.enum)
         if pattern:
             message = f"Member must satisfy regular expression pattern: {pattern}"
             yield lambda value: _matches(pattern, value), message

@@ -48,8 +48,10 @@ async def check(process: Process, functions: Sequence[AnyFunction], new: Manifes
 
 class _Comparison:
     def __init__(self, process: Process, new: dict[str, Layout], live: dict[str, Layout]) -> None:
-        self._process, self._bus = process, process.require_bus()
-        self._new, self._live = new, live
+        self._process = process
+        self._bus = process.require_bus()
+        self._new = new
+        self._live = live
         self._removed = {name: layout for name, layout in live.items() if name not in new}
 
     async def find_problems(self, function: AnyFunction) -> AsyncIterator[str]:
@@ -105,7 +107,8 @@ class _Comparison:
             name = function.name
             if name not in self._new:
                 continue
-            new, live = self._new[name], self._live.get(name)
+            new = self._new[name]
+            live = self._live.get(name)
             if live is None:
                 count = await self._count_unread(name, new.inputs, function.start)
                 yield f"adds {name}, with {format_count(count)} to handle"

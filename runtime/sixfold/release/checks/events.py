@@ -85,7 +85,8 @@ async def find_problems(process: Process, usages: Sequence[Usage], request: Requ
 
 
 def _compare(usage: Usage, peer: _Peer) -> Iterator[str]:
-    new, as_json = usage.event, usage.cls.__event__.format != "avro"
+    new = usage.event
+    as_json = usage.cls.__event__.format != "avro"
     for is_needed, reading, writing, text in (
         (new.is_read and peer.event.is_written, new, peer.event, f"the new code cannot read the events of {peer.name}"),
         (new.is_written and peer.event.is_read, peer.event, new, f"{peer.name} cannot read the new events"),
@@ -124,7 +125,8 @@ async def _compare_announced(bus: Bus, usage: Usage, history: Sequence[SchemaAnn
     unread events of it. Otherwise one experiment on a developer's machine would reject all later releases.
     """
     for announcement in history:
-        schema, is_latest = json.loads(announcement.schema), announcement is history[-1]
+        schema = json.loads(announcement.schema)
+        is_latest = announcement is history[-1]
         # Consumers that are not released are unknown. They have worked with the latest schema.
         is_read = is_latest and usage.cls.__event__.compatibility == "FULL"
         name = "a program with the latest schema on the bus" if is_latest else "an earlier schema"
@@ -165,7 +167,8 @@ async def _find_unread(bus: Bus, usage: Usage, announcement: SchemaAnnounced) ->
 
 async def _compare_registered(process: Process, settings: RegistrySettings, usage: Usage) -> list[str]:
     """Returns why the registry would reject the schema, or the new code cannot read the subject's latest version."""
-    declared, schema = usage.cls.__event__, usage.event.schema
+    declared = usage.cls.__event__
+    schema = usage.event.schema
     if declared.format != "avro":
         return []
     subject = format_subject_name(settings.subjects, declared.topic, schema)

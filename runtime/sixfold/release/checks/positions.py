@@ -14,7 +14,8 @@ from sixfold.workflows.functions import WorkflowFunction
 def locate(declared: Any) -> str:
     """Returns `FILE:LINE` of a class or a Python function; empty if it is not in the user's code."""
     try:
-        file, (_, line) = inspect.getfile(inspect.unwrap(declared)), inspect.getsourcelines(declared)
+        file = inspect.getfile(inspect.unwrap(declared))
+        (_, line) = inspect.getsourcelines(declared)
     except (OSError, TypeError):
         return ""
     return f"{file}:{line}" if tracebacks.is_user_file(file) else ""

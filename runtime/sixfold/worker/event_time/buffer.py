@@ -83,13 +83,17 @@ class SortBuffer:
             database.execute("PRAGMA journal_mode = OFF")
             database.execute("CREATE TABLE records (key BLOB PRIMARY KEY, record BLOB, checksum INTEGER) WITHOUT ROWID")
         self._insert(database, sorted(self._heap))
-        self._heap, self.memory_bytes = [], 0
+        self._heap = []
+        self.memory_bytes = 0
 
     def close(self) -> None:
         """Drops all records."""
         if self._database is not None:
             self._database.close()
-        self._database, self._heap, self.first_key, self.memory_bytes = None, [], None, 0
+        self._database = None
+        self._heap = []
+        self.first_key = None
+        self.memory_bytes = 0
         self._stored_count = 0
 
     def _pop_from_memory(self, limit: bytes) -> Iterator[Entry]:

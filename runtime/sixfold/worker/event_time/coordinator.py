@@ -111,7 +111,8 @@ class TimeCoordinator:
         origins = OriginReader(self._function, self._process, partition.tp.topic, checkpoint.floor_us)
         partition.attach(sequencer, origins, checkpoint, metadata)
         sequencer.partitions[partition.tp.topic] = partition
-        sequencer.mark_ms, sequencer.round = 0, None  # earlier rounds did not read this partition
+        sequencer.mark_ms = 0
+        sequencer.round = None  # earlier rounds did not read this partition
         state.progress = sequencer
 
     def enable(self, partition: Partition) -> None:
@@ -176,7 +177,8 @@ class TimeCoordinator:
 
     def list_due_times_s(self) -> list[float]:
         """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
-        mark_ms, now_s = self._read_mark_ms(), self._process.clock.monotonic()
+        mark_ms = self._read_mark_ms()
+        now_s = self._process.clock.monotonic()
         times = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
         return [
             now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times if time_ms is not None and time_ms > mark_ms
@@ -212,7 +214,8 @@ class TimeCoordinator:
     async def _run_rounds(self) -> None:
         while True:
             self._work_changed.clear()
-            needed_ms, mark_ms = self._find_needed_mark_ms(), self._read_mark_ms()
+            needed_ms = self._find_needed_mark_ms()
+            mark_ms = self._read_mark_ms()
             if needed_ms is None or needed_ms > mark_ms:
                 if self._bus_clock.monotonic() - self._round_started_s < IDLE_CHECK_S:
                     await self._sleep(SLEEP_S_MAX if needed_ms is None else (needed_ms - mark_ms) / 1000)
@@ -246,7 +249,8 @@ class TimeCoordinator:
         await self._upstream.wait_for(mark_ms)
         if self._obstacle:
             self._log.info("time advances again", action="time.resumed")
-        self._obstacle, self._log_after_s = "", WAITING_REPORT_S
+        self._obstacle = ""
+        self._log_after_s = WAITING_REPORT_S
 
     async def _run_round(self, mark_ms: int) -> None:
         """Gives `mark_ms`, which was just read from the clock, to each sequencer that has finished its last round."""
@@ -323,7 +327,8 @@ class TimeCoordinator:
         due_ms = await self._triggers.find_next_due_ms(sequencer)
         if not sequencer.is_accepting:
             return
-        limit, first_key = sequencer.compute_limit(), sequencer.buffer.first_key
+        limit = sequencer.compute_limit()
+        first_key = sequencer.buffer.first_key
         horizon = limit if first_key is None else min(limit, first_key)
         if due_ms is not None and origin.format_time(due_ms * 1000) <= horizon:
             await self._triggers.fire(sequencer, due_ms)

@@ -118,7 +118,8 @@ class TimeOrderedPartition(Partition):
         new_records = [record for record in records if record.offset >= self.next_offset]
         if not new_records:
             return new_records
-        sequencer, floor_us = self.sequencer, self._origins.floor_us
+        sequencer = self.sequencer
+        floor_us = self._origins.floor_us
         entries: list[Entry] = []
         highest_key = key = b""
         for record in map(self._origins.stamp, new_records):

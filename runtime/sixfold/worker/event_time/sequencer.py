@@ -140,7 +140,9 @@ class Sequencer:
     def restart_round(self, ends: Mapping[TopicPartition, int]) -> None:
         """Releases nothing further until `ends` are read. They include the events of the function's own timers."""
         mark_ms = self.mark_ms if self.round is None else max(self.mark_ms, self.round.mark_ms)
-        self.mark_ms, self.round, self.has_unread_feedback = 0, Round(mark_ms, ends), False
+        self.mark_ms = 0
+        self.round = Round(mark_ms, ends)
+        self.has_unread_feedback = False
 
     def release(self, limit: bytes, count: int) -> list[tuple[TimeOrderedPartition, list[Record]]]:
         """Removes up to `count` records below `limit` from the buffer. Returns them in order, in runs by partition."""
@@ -149,7 +151,8 @@ class Sequencer:
             self.released = max(self.released, entries[-1][0])
         runs = []
         for topic, run in itertools.groupby((record for _, record in entries), lambda record: record.topic):
-            partition, records = self.partitions[topic], list(run)
+            partition = self.partitions[topic]
+            records = list(run)
             partition.release(records)
             runs.append((partition, records))
         return runs

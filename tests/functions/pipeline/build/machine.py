@@ -56,7 +56,8 @@ class Machine(Checkout):
 
         ref = settings.pop("ref", "refs/heads/main")
         origin = Origin(**{"repository": "web", "commit": self.commit, "ref": ref} | pop_fields(Origin))
-        options, work_fields = pop_fields(BuildOptions), pop_fields(Work)
+        options = pop_fields(BuildOptions)
+        work_fields = pop_fields(Work)
         action: dict[str, Any] = {
             "name": "build",
             "action_type_id": TypeId(category="Build", provider="Commands" if commands else "CodeBuild"),

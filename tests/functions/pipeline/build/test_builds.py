@@ -95,10 +95,8 @@ async def test_artifacts_have_the_address_of_their_content_and_reach_later_build
     )
     source = Artifact(format="git", repository="web", revision=machine.commit)
     process = machine.harness.process
-    zipped, source_zip = (
-        await artifacts.as_archive(process, app, "zip", app.execution),
-        await artifacts.as_archive(process, source, "zip", app.execution),
-    )
+    zipped = await artifacts.as_archive(process, app, "zip", app.execution)
+    source_zip = await artifacts.as_archive(process, source, "zip", app.execution)
     assert (await artifacts.as_archive(process, zipped, "tar.gz", app.execution)).digest == app.digest
     assert await machine.list_members(await artifacts.as_archive(process, source, "tar.gz", app.execution)) == [
         "README.md"
@@ -171,7 +169,8 @@ async def test_a_cache_reaches_other_refs_only_from_the_default_branch(
 
 @pytest.mark.slow
 async def test_submodules_need_the_permission_to_pull(machine: Machine) -> None:
-    repositories, git = GitRepositories(machine.harness.data_dir), machine.git
+    repositories = GitRepositories(machine.harness.data_dir)
+    git = machine.git
     library = await git.create_working_copy("lib", str(await repositories.create("lib")))
     await git("push", "--quiet", "origin", "main", cwd=library)
     await git("clone", "--quiet", str(library), "lib", cwd=machine.directory)
@@ -197,7 +196,8 @@ async def test_a_build_has_the_content_of_lfs_files(machine: Machine) -> None:
     async def content() -> AsyncIterator[bytes]:
         yield b"large"
 
-    repositories, oid = GitRepositories(machine.harness.data_dir), hashlib.sha256(b"large").hexdigest()
+    repositories = GitRepositories(machine.harness.data_dir)
+    oid = hashlib.sha256(b"large").hexdigest()
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize 5\n"
     await machine.push({"a.bin": pointer, ".gitattributes": "*.bin filter=lfs\n"})
     assert "lacks the LFS object" in (await machine.build("cat a.bin"))[0].summary
@@ -211,7 +211,8 @@ async def test_a_hanging_command_is_terminated_with_all_its_children(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test decides when the time is over, so that a slow machine changes nothing."""
-    clock, over = machine.harness.clock, asyncio.Event()
+    clock = machine.harness.clock
+    over = asyncio.Event()
     sleep = clock.sleep
     monkeypatch.setattr(type(clock), "sleep", lambda _, seconds: over.wait() if seconds == 777 else sleep(seconds))
     command = 'trap "echo in order; exit 1" TERM; setsid sleep 600 & touch begun; wait'
@@ -335,7 +336,8 @@ async def spawn_builder(data_dir: Path, *options: str) -> AsyncIterator[None]:
 @pytest.mark.integrity
 async def test_a_build_whose_builder_was_killed_is_shown_as_run_twice(tmp_path: Path, options: tuple[str, ...]) -> None:
     async with start_machine(tmp_path, builds=False) as machine:
-        data_dir, work = machine.harness.data_dir, machine.create_work(f"echo ran; {WAIT}")
+        data_dir = machine.harness.data_dir
+        work = machine.create_work(f"echo ran; {WAIT}")
         try:
             async with spawn_builder(data_dir, *options):
                 directory = await machine.wait_until_running(await machine.start(work))

@@ -77,7 +77,8 @@ async def test_nothing_outlives_its_build_wherever_it_went(machine: Machine) -> 
 
 
 async def check_limits(machine: Machine, **settings: Any) -> None:
-    memory, disk = ("MemoryLimitExceeded", "memory_mb: 80"), ("DiskLimitExceeded", "disk_mb: 5")
+    memory = ("MemoryLimitExceeded", "memory_mb: 80")
+    disk = ("DiskLimitExceeded", "disk_mb: 5")
     cases = [
         (f"for each in 1 2 3; do (setsid {HOG} &); done; sleep 600", *memory),
         ("for each in a /tmp/b ~/c; do head -c 2M /dev/zero >$each; done; sleep 600", *disk),

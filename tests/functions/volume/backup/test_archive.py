@@ -61,7 +61,8 @@ def test_objects_are_listed_by_directory_in_order(store: object_store.Store) -> 
 
 def test_directory_store_syncs_before_it_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
-    sync, link = os.fsync, os.link
+    sync = os.fsync
+    link = os.link
 
     def record_fsync(descriptor: int) -> None:
         calls.append("sync " + ("directory" if os.path.isdir(f"/proc/self/fd/{descriptor}") else "object"))
@@ -114,7 +115,8 @@ def test_an_object_ends_at_its_size() -> None:
 
 def test_two_writers_of_the_same_records_do_no_harm() -> None:
     store = MemoryStore()
-    first, second = build_archive(store=store), build_archive(store=store)
+    first = build_archive(store=store)
+    second = build_archive(store=store)
     first.add(batches(3))
     second.add(batches(5))
     first.add(batches(6, first_lsn=7))
@@ -129,7 +131,8 @@ def test_two_writers_of_the_same_records_do_no_harm() -> None:
 @pytest.mark.slow
 @pytest.mark.integrity
 def test_merging_keeps_every_record_and_every_time() -> None:
-    backup, unmerged = build_archive(), build_archive()
+    backup = build_archive()
+    unmerged = build_archive()
     for minute in range(0, 4_200, 60):
         backup.add(batches(60, first_lsn=2 * minute + 1))
         unmerged.add(batches(60, first_lsn=2 * minute + 1))
@@ -202,10 +205,8 @@ def test_a_reader_misses_no_record_of_objects_that_are_merged_while_it_reads() -
 def test_a_restore_that_fails_early_frees_its_locks(tmp_path: Path) -> None:
     backup = open_archive(MemoryStore())
     backup.add(batches(3))
-    origin, directories = (
-        restore.find_origin(backup, None, volume="new"),
-        {name: tmp_path / name for name in ("a1", "a2")},
-    )
+    origin = restore.find_origin(backup, None, volume="new")
+    directories = {name: tmp_path / name for name in ("a1", "a2")}
     other = FileLock(tmp_path / ".restoring-a2.lock")
     other.acquire()
     with pytest.raises(restore.RestoreError, match="another process is creating"):

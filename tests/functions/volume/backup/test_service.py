@@ -59,7 +59,8 @@ def backup(tmp_path: Path) -> Backup:
 async def test_what_is_acknowledged_reaches_the_backup_without_a_zone_and_after_errors_of_the_store(
     volume: InProcessVolume, backup: Backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written, create = [b"%d" % number for number in range(20)], object_store.DirectoryStore.create
+    written = [b"%d" % number for number in range(20)]
+    create = object_store.DirectoryStore.create
 
     def lose_the_response(self: object_store.DirectoryStore, name: str, data: bytes) -> bool:
         create(self, name, data)
@@ -178,7 +179,8 @@ async def test_a_trimmed_volume_replaces_a_node_and_is_restored(
             async with backing_up(volume, backup()):
                 await eventually(lambda: backup().chain.last_lsn > 0, "the backup has begun")
                 await eventually(have_compacted, "all nodes have let go of records")
-                at_ms, expected = await waiting.wait_for_next_ms(), list(written)
+                at_ms = await waiting.wait_for_next_ms()
+                expected = list(written)
                 await write(5)
                 await eventually(lambda: backup().latest_ms >= at_ms, "the moment is restorable")
             async with volume.client() as client:
@@ -261,7 +263,8 @@ async def test_a_log_is_created_atomically(
     past: Archive, again: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(building, "GROUP_BYTES", 100)
-    apply_from_peer, calls = StorageNode.apply_from_peer, 0
+    apply_from_peer = StorageNode.apply_from_peer
+    calls = 0
 
     def killed(node: StorageNode, *group: object) -> None:
         nonlocal calls

@@ -246,7 +246,8 @@ class _InterruptedStore(LossyStore):
 @pytest.mark.parametrize("calls", range(1, 14))
 @pytest.mark.parametrize("is_killed", [True, False], ids=["killed", "a new clone"])
 def test_a_deletion_may_be_interrupted_at_any_call(is_killed: bool, calls: int) -> None:
-    store, clones = _InterruptedStore(), list[object]()
+    store = _InterruptedStore()
+    clones = list[object]()
 
     def interrupt() -> None:
         if is_killed:
@@ -257,7 +258,8 @@ def test_a_deletion_may_be_interrupted_at_any_call(is_killed: bool, calls: int) 
 
     build_backup(store, 24).store.create(f"parts/{START_MS}-0f/000001", b"of an upload that was killed")
     origin = restore.find_origin(open_archive(store), START_MS + 3_000, volume="clone", shared=True)
-    store.calls_left, store.interrupt = calls, interrupt
+    store.calls_left = calls
+    store.interrupt = interrupt
     for _ in range(2):
         with contextlib.suppress(Killed):
             retention.Pruner(open_archive(store), 10_000).prune(START_MS + 3 * DAY_MS)

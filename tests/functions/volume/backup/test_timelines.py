@@ -91,8 +91,11 @@ async def test_a_lost_volume_is_restored_to_an_earlier_time_and_its_survivors_ar
 @pytest.mark.parametrize("seed", range(4))
 def test_each_time_gives_the_records_that_the_volume_had_then(seed: int) -> None:
     """Through returns to random times, while survivors add and merge objects. Appends may continue in the next batch."""
-    rng, store = random.Random(seed), MemoryStore()
-    now_ms, epoch, last_epoch = START_MS, E1, 0
+    rng = random.Random(seed)
+    store = MemoryStore()
+    now_ms = START_MS
+    epoch = E1
+    last_epoch = 0
     log: list[bytes] = []
     expected_by_time: dict[int, list[bytes]] = {}
     for incarnation in range(5):
@@ -104,20 +107,24 @@ def test_each_time_gives_the_records_that_the_volume_had_then(seed: int) -> None
                 payloads = [b"%d in life %d" % (len(log) + number, incarnation) for number in (1, 2, 3)]
                 point = len(log) + rng.randint(1, 3)
                 group.append(BackupBatch(len(log) + 1, epoch, last_epoch, now_ms, [point], payloads))
-                log, last_epoch = [*log, *payloads], epoch
+                log = [*log, *payloads]
+                last_epoch = epoch
                 expected_by_time[now_ms] = log[:point]
             backup.add(group)
             if rng.random() < 0.5:
                 backup.compact(retention_ms=DAY_MS)
         del expected_by_time[now_ms]  # a later record may have the same time
         assert (read_records(open_archive(store)), verify.verify(open_archive(store)).findings) == (log, [])
-        at_ms, reopened = rng.choice(sorted(expected_by_time)), open_archive(store)
+        at_ms = rng.choice(sorted(expected_by_time))
+        reopened = open_archive(store)
         now_ms += 1_000
         origin = restore.start_timeline(reopened, restore.choose_time(reopened, at_ms), now_ms)
         assert origin.epoch > epoch
         backup.add([BackupBatch(len(log) + 1, epoch, epoch, now_ms + DAY_MS, [len(log) + 1], [b"of a survivor"])])
         backup.compact(retention_ms=0)
-        log, epoch, last_epoch = expected_by_time[at_ms], origin.epoch, origin.last_epoch
+        log = expected_by_time[at_ms]
+        epoch = origin.epoch
+        last_epoch = origin.last_epoch
         assert open_archive(store).read_tail()[:2] == (len(log), last_epoch)
     for at_ms, expected in expected_by_time.items():
         backup = open_archive(store)
@@ -131,7 +138,8 @@ async def test_a_running_backup_moves_to_the_configured_location(
 ) -> None:
     init = settings.BackupSettings.__init__
     monkeypatch.setattr(init, "__kwdefaults__", {**(init.__kwdefaults__ or {}), "every_s": 0.05, "empty_every_s": 0.05})
-    url, report = str(tmp_path / "store"), mock.AsyncMock(wraps=uploader.report_progress)
+    url = str(tmp_path / "store")
+    report = mock.AsyncMock(wraps=uploader.report_progress)
     monkeypatch.setattr(uploader, "report_progress", report)
     async with backup_service(volume):
         await eventually(lambda: bool(client.list_volume_backups(str(tmp_path / "backups"))), "the backup has begun")

@@ -31,7 +31,8 @@ async def test_a_commit_stores_records_rows_and_offsets(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
     """Of several partitions and tables, while the same consumer commits other partitions."""
-    topic, output = await create_topic(bus, names("t"), 4), await create_topic(bus, names("out"), 2)
+    topic = await create_topic(bus, names("t"), 4)
+    output = await create_topic(bus, names("out"), 2)
     partitions = [TopicPartition(topic, number) for number in range(4)]
 
     async def commit(consumer: Consumer, own: list[TopicPartition], to: int) -> None:
@@ -56,7 +57,8 @@ async def test_a_commit_stores_records_rows_and_offsets(
 
 @pytest.mark.parametrize("defect", ["too large", "unknown topic"])
 async def test_a_failed_atomic_commit_stores_nothing(bus: Bus, names: naming.Names, *, defect: str) -> None:
-    topic, output = await create_topic(bus, names("t")), await create_topic(bus, names("out"), record_bytes_max=1000)
+    topic = await create_topic(bus, names("t"))
+    output = await create_topic(bus, names("out"), record_bytes_max=1000)
     partition = TopicPartition(topic, 0)
     bad = NewRecord(output, bytes(5000)) if defect == "too large" else NewRecord(names("never"), b"x")
     expected = RecordTooLargeError if defect == "too large" else UnknownTopicError
@@ -81,7 +83,8 @@ async def test_the_next_owner_reads_the_metadata_of_the_last_commit(
     bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
     topic = await create_topic(bus, names("t"), 2)
-    first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    first = TopicPartition(topic, 0)
+    second = TopicPartition(topic, 1)
     long = "gaps:" + "A" * (OFFSET_METADATA_CHARS_MAX - len("gaps:"))
     steps: list[tuple[dict[TopicPartition, str], dict[TopicPartition, str]]] = [
         ({first: "gaps:one", second: long}, {first: "gaps:one", second: long}),
@@ -121,10 +124,8 @@ async def test_written_offsets_include_every_record_that_was_stored_before(bus: 
 
 async def test_an_atomic_commit_may_be_larger_than_the_record_limit_of_a_topic(bus: Bus, names: naming.Names) -> None:
     source = TopicPartition(await create_topic(bus, names("t")), 0)
-    output, sent = (
-        await create_topic(bus, names("out"), record_bytes_max=10_000),
-        [bytes([n]) * 9_000 for n in range(15)],
-    )
+    output = await create_topic(bus, names("out"), record_bytes_max=10_000)
+    sent = [bytes([n]) * 9_000 for n in range(15)]
     async with bus.assign([source], group=names("g")) as consumer:
         await consumer.commit(
             records=[NewRecord(output, payload) for payload in sent], offsets={source: 0}, atomic=True
@@ -157,14 +158,18 @@ async def test_an_outside_reader_sees_each_commit_and_does_not_affect_the_owner(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, atomic: bool
 ) -> None:
     """The reader has the owner's data directory, and also reads after the owner has left."""
-    topic, group, rng = await create_topic(bus, names("t"), 2), names("g"), random.Random(atomic)
+    topic = await create_topic(bus, names("t"), 2)
+    group = names("g")
+    rng = random.Random(atomic)
     keys = [b"a", b"a/1", b"ab", b"b", b"k" * 600, b"k" * 600 + b"2"]
     model: dict[bytes, bytes | None] = {}
 
     async def check(reader: Bus) -> None:
         values = await asyncio.gather(*(reader.read_row(group, "table", 1, key) for key in keys))
         assert values == [model.get(key) for key in keys]
-        start, end, limit = rng.choice([b"", *keys]), rng.choice([None, *keys]), rng.choice([None, 0, 1, 3])
+        start = rng.choice([b"", *keys])
+        end = rng.choice([None, *keys])
+        limit = rng.choice([None, 0, 1, 3])
         rows = sorted((key, value) for key, value in model.items() if value is not None)
         expected = [(key, value) for key, value in rows if start <= key and (end is None or key < end)]
         assert await reader.read_rows(group, "table", 1, start=start, end=end, limit=limit) == expected[:limit]
@@ -189,7 +194,8 @@ async def test_an_outside_reader_sees_each_commit_and_does_not_affect_the_owner(
 
 async def test_rows_are_separate_by_group_partition_and_table(bus: Bus, names: naming.Names) -> None:
     """The name of a group may be any text."""
-    topic, odd = await create_topic(bus, names("t"), 2), names("größe: ключ/группа 😀")
+    topic = await create_topic(bus, names("t"), 2)
+    odd = names("größe: ключ/группа 😀")
     async with waiting.member(bus, names("g"), [topic], 2) as first, waiting.member(bus, odd, [topic], 2) as second:
         await put(first, topic, 0, {b"k": b"g0"})
         await put(first, topic, 1, {b"k": b"g1"})
@@ -277,7 +283,8 @@ async def test_an_invalid_commit_stores_nothing(
     bus: Bus, names: naming.Names, build_args: Callable[[TopicPartition, TopicPartition], dict[str, Any]]
 ) -> None:
     topic = await create_topic(bus, names("t"), 2)
-    first, second = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    first = TopicPartition(topic, 0)
+    second = TopicPartition(topic, 1)
     async with bus.assign([first, second], group=names("g")) as consumer:
         with pytest.raises(errors.UsageError):
             await consumer.commit(records=[NewRecord(topic, b"never", partition=0)], **build_args(first, second))
@@ -291,7 +298,8 @@ async def test_an_invalid_commit_stores_nothing(
 
 
 async def test_a_scan_returns_the_first_rows_of_a_range(bus: Bus, names: naming.Names) -> None:
-    topic, long = await create_topic(bus, names("t")), b"k" * 480
+    topic = await create_topic(bus, names("t"))
+    long = b"k" * 480
     keys = [b"", b"a", b"a\0", b"b", long, long + b"a", long + b"b", b"\xff", b"\xff\0"]
     async with bus.assign([TopicPartition(topic, 0)], group=names("g")) as consumer:
         await put(consumer, topic, 0, dict.fromkeys(keys, b""))
@@ -318,8 +326,11 @@ async def test_all_rows_of_a_table_are_sorted_by_their_keys(bus: Bus, names: nam
 
 
 async def test_reset_offsets_keep_the_rows_and_other_partitions(bus: Bus, names: naming.Names) -> None:
-    first, second, group = await create_topic(bus, names("a")), await create_topic(bus, names("b")), names("g")
-    moved, other = TopicPartition(first, 0), TopicPartition(second, 0)
+    first = await create_topic(bus, names("a"))
+    second = await create_topic(bus, names("b"))
+    group = names("g")
+    moved = TopicPartition(first, 0)
+    other = TopicPartition(second, 0)
     await bus.publish([NewRecord(topic, b"%d" % number) for topic in (first, second) for number in range(5)])
     async with waiting.member(bus, group, [first, second], 2) as consumer:
         await consumer.commit(

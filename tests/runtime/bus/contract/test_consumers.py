@@ -32,7 +32,8 @@ STAMP_MS = 1_700_000_000_000
 
 async def test_fetch_skips_a_paused_partition_until_it_is_resumed(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("t"), 2)
-    zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    zero = TopicPartition(topic, 0)
+    one = TopicPartition(topic, 1)
     await bus.publish([NewRecord(topic, b"%d" % i, partition=i % 2) for i in range(10)])
     async with waiting.member(bus, names("g"), [topic], 2) as consumer:
         consumer.pause([zero])
@@ -57,7 +58,8 @@ async def test_assigned_partitions_are_read_without_a_group(bus: Bus, names: nam
 
 async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("t"), 2)
-    zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    zero = TopicPartition(topic, 0)
+    one = TopicPartition(topic, 1)
     await bus.publish([NewRecord(topic, b"x", partition=i % 2) for i in range(10)])
     assert await bus.lag(names("g"), [topic]) == {zero: 5, one: 5}
     async with waiting.member(bus, names("g"), [topic], 2) as consumer:
@@ -69,13 +71,12 @@ async def test_lag_is_the_number_of_uncommitted_records(bus: Bus, names: naming.
 
 
 async def test_start_latest_reads_from_beginning_topics_from_the_first_record(bus: Bus, names: naming.Names) -> None:
-    latest, from_start = await create_topic(bus, names("t")), await create_topic(bus, names("u"))
+    latest = await create_topic(bus, names("t"))
+    from_start = await create_topic(bus, names("u"))
     await publish_numbers(bus, latest, 0, 2)
     await publish_numbers(bus, from_start, 5, 2)
-    start, partitions = (
-        LATEST._replace(from_beginning=(from_start,)),
-        [TopicPartition(latest, 0), TopicPartition(from_start, 0)],
-    )
+    start = LATEST._replace(from_beginning=(from_start,))
+    partitions = [TopicPartition(latest, 0), TopicPartition(from_start, 0)]
     member = waiting.member(bus, names("g"), [latest, from_start], 2, start=start)
     async with bus.assign(partitions, start=start) as one, member as two:
         await publish_numbers(bus, latest, 2, 1)
@@ -111,7 +112,8 @@ async def test_a_reader_reaches_the_end_after_retention_deleted_all_records(bus:
 async def test_the_oldest_record_at_each_position_is_found_and_read_once(bus: Bus, names: naming.Names) -> None:
     topic = await create_topic(bus, names("ages"), 2, retention_ms=None)
     await publish_numbers(bus, topic, 0, 5, stamp_ms=0)
-    zero, one = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    zero = TopicPartition(topic, 0)
+    one = TopicPartition(topic, 1)
     ages = OldestRecordTimes(bus, SystemClock())
     times = await ages.get_timestamps([(zero, -1), (zero, 3), (zero, 5), (one, 0)])
     assert times == {(zero, -1): 0, (zero, 3): 3000, (zero, 5): None, (one, 0): None}
@@ -129,7 +131,8 @@ async def test_each_position_gets_its_turn_to_be_read_and_keeps_its_time_until_t
     monkeypatch.setattr("sixfold.gateway.oldest_records.WAIT_S", 60)
     topic = await create_topic(bus, names("turns"), retention_ms=None)
     await publish_numbers(bus, topic, 0, 2, stamp_ms=0)
-    ages, positions = OldestRecordTimes(bus, SystemClock()), [(TopicPartition(topic, 0), offset) for offset in (0, 1)]
+    ages = OldestRecordTimes(bus, SystemClock())
+    positions = [(TopicPartition(topic, 0), offset) for offset in (0, 1)]
     assert [sorted(await ages.get_timestamps(positions)) for _ in range(3)] == [positions[:1], positions, positions]
 
 
@@ -156,7 +159,8 @@ async def test_reading_starts_at_the_given_position(
 @pytest.mark.parametrize(("offset", "first"), [(0, 0), (3, 3), (100, 0)])
 async def test_a_committed_offset_overrides_start(bus: Bus, names: naming.Names, offset: int, first: int) -> None:
     """One beyond the end starts at the first record: the log may have lost its tail or been created again."""
-    topic, group = await create_topic(bus, names("t")), names("g")
+    topic = await create_topic(bus, names("t"))
+    group = names("g")
     partition = TopicPartition(topic, 0)
     await publish_numbers(bus, topic, 0, 5)
     async with bus.assign([partition], group=group) as consumer:
@@ -257,7 +261,8 @@ async def test_an_unknown_partition_is_an_error(bus: Bus, names: naming.Names) -
 async def test_an_unassigned_partition_has_no_position_and_no_rows(bus: Bus, names: naming.Names) -> None:
     """Pause and resume ignore it, as it may just have been revoked."""
     topic = await create_topic(bus, names("t"), 2)
-    assigned, other = TopicPartition(topic, 0), TopicPartition(topic, 1)
+    assigned = TopicPartition(topic, 0)
+    other = TopicPartition(topic, 1)
     await publish_numbers(bus, topic, 0, 2)
     async with bus.assign([assigned], group=names("g")) as consumer:
         with pytest.raises(errors.UsageError):

@@ -39,7 +39,8 @@ async def test_partitions_of_a_member_that_leaves_are_reassigned_at_once(bus: Bu
 
 
 async def test_on_revoked_returns_before_another_member_gets_the_partition(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(bus, names("t"), 2), Recorder()
+    topic = await create_topic(bus, names("t"), 2)
+    listener = Recorder()
     for number in range(2):
         await publish_numbers(bus, topic, 10 * number, 5, partition=number)
     async with bus.subscribe(names("g"), [topic], listener=listener) as one:
@@ -64,7 +65,8 @@ async def test_on_revoked_returns_before_another_member_gets_the_partition(bus: 
 
 
 async def test_a_member_that_exceeds_revoke_timeout_s_loses_the_partition(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(bus, names("t"), 2), Recorder()
+    topic = await create_topic(bus, names("t"), 2)
+    listener = Recorder()
     async with waiting.member(bus, names("g"), [topic], 2, listener=listener, revoke_timeout_s=0.5) as slow:
         listener.gate = asyncio.Event()
         async with bus.subscribe(names("g"), [topic]) as quick:
@@ -82,14 +84,17 @@ async def test_a_member_that_exceeds_revoke_timeout_s_loses_the_partition(bus: B
 
 @pytest.mark.parametrize("atomic", [False, True])
 async def test_the_former_owner_of_a_partition_is_fenced(bus: Bus, names: naming.Names, *, atomic: bool) -> None:
-    topic, output, group = await create_topic(bus, names("t"), 2), await create_topic(bus, names("out")), names("g")
+    topic = await create_topic(bus, names("t"), 2)
+    output = await create_topic(bus, names("out"))
+    group = names("g")
     both = [TopicPartition(topic, number) for number in range(2)]
     async with waiting.member(bus, group, [topic], 2) as one:
         await one.commit(state={("table", 0): {b"k": b"v"}, ("table", 1): {b"k": b"v"}}, offsets=dict.fromkeys(both, 0))
         async with waiting.member(bus, group, [topic], 1) as two:
             ((_, moved),) = two.assignment()
             await waiting.wait_for_assignment(one, 1)
-            records, state = [NewRecord(output, b"never")], {("table", moved): {b"k": b"never"}}
+            records = [NewRecord(output, b"never")]
+            state = {("table", moved): {b"k": b"never"}}
             with pytest.raises(FencedError):
                 await one.commit(records=records, state=state, offsets=dict.fromkeys(both, 7), atomic=atomic)
             with pytest.raises(FencedError):
@@ -105,7 +110,8 @@ async def test_the_former_owner_of_a_partition_is_fenced(bus: Bus, names: naming
 
 
 async def test_no_record_is_returned_before_on_assigned_has_returned(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(bus, names("t")), Recorder()
+    topic = await create_topic(bus, names("t"))
+    listener = Recorder()
     listener.gate = asyncio.Event()
     await publish_numbers(bus, topic, 0, 3)
     consumer = bus.subscribe(names("g"), [topic], listener=listener)
@@ -120,7 +126,8 @@ async def test_no_record_is_returned_before_on_assigned_has_returned(bus: Bus, n
 
 
 async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(bus, names("t")), Recorder(ValueError("the listener's own"))
+    topic = await create_topic(bus, names("t"))
+    listener = Recorder(ValueError("the listener's own"))
 
     async def use() -> None:
         async with bus.subscribe(names("g"), [topic], listener=listener) as consumer:
@@ -132,7 +139,9 @@ async def test_an_error_of_a_listener_is_raised_by_fetch_or_subscribe(bus: Bus, 
 
 
 async def test_an_error_in_on_revoked_is_raised_by_fetch_and_delays_no_rebalance(bus: Bus, names: naming.Names) -> None:
-    topic, group, broken = await create_topic(bus, names("t"), 2), names("g"), mock.AsyncMock()
+    topic = await create_topic(bus, names("t"), 2)
+    group = names("g")
+    broken = mock.AsyncMock()
     broken.on_revoked.side_effect = ValueError("the listener's own")
     async with (
         waiting.member(bus, group, [topic], 2, listener=broken, revoke_timeout_s=600) as one,
@@ -173,7 +182,8 @@ async def wait_for_numbers(*expected: tuple[Consumer, set[int]]) -> None:
 
 
 async def test_a_number_has_one_owner_if_members_read_different_topics(bus: Bus, names: naming.Names) -> None:
-    old, new = await create_topic(bus, names("old"), 3), await create_topic(bus, names("new"), 2)
+    old = await create_topic(bus, names("old"), 3)
+    new = await create_topic(bus, names("new"), 2)
     async with waiting.member(bus, names("g"), [old], 3) as one, bus.subscribe(names("g"), [old, new]) as two:
         await wait_for_numbers((one, {2}), (two, {0, 1}))
         assert len(two.assignment()) == 4
@@ -182,7 +192,9 @@ async def test_a_number_has_one_owner_if_members_read_different_topics(bus: Bus,
 
 
 async def test_a_number_goes_to_the_highest_priority_that_accepts_it(bus: Bus, names: naming.Names) -> None:
-    topic, group, first = await create_topic(bus, names("t"), 3), names("g"), frozenset({0})
+    topic = await create_topic(bus, names("t"), 3)
+    group = names("g")
+    first = frozenset({0})
     async with contextlib.AsyncExitStack() as old_stack:
         old = await old_stack.enter_async_context(waiting.member(bus, group, [topic], 3))
         async with bus.subscribe(group, [topic], placement=Placement(2, excluded=first)) as stable:
@@ -197,14 +209,16 @@ async def test_a_number_goes_to_the_highest_priority_that_accepts_it(bus: Bus, n
 async def test_a_static_member_may_return_with_another_placement_and_other_topics(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, dropped = await create_topic(bus, names("t"), 4), await create_topic(bus, names("dropped"), 4)
+    topic = await create_topic(bus, names("t"), 4)
+    dropped = await create_topic(bus, names("dropped"), 4)
     async with (
         waiting.member(bus, names("g"), [topic, dropped], 8, member="host.f.1") as survivor,
         members.join_group(bus_location, names("g"), [topic, dropped], member="host.f.0") as first,
     ):
         await first.wait_for_assignment(4)
         await first.kill()
-        listener, placement = Recorder(), Placement(1, frozenset({3}))
+        listener = Recorder()
+        placement = Placement(1, frozenset({3}))
         async with bus.subscribe(
             names("g"), [topic], member="host.f.0", placement=placement, listener=listener
         ) as second:
@@ -213,7 +227,8 @@ async def test_a_static_member_may_return_with_another_placement_and_other_topic
 
 
 async def test_closing_a_consumer_ends_its_fetch_and_calls_no_listener(bus: Bus, names: naming.Names) -> None:
-    topic, listener = await create_topic(bus, names("t")), Recorder()
+    topic = await create_topic(bus, names("t"))
+    listener = Recorder()
     async with waiting.member(bus, names("g"), [topic], 1, listener=listener) as consumer:
         fetching = asyncio.create_task(consumer.fetch(wait_s=60 * TIMEOUT_FACTOR))
         await asyncio.wait({fetching}, timeout=0.05)
@@ -237,7 +252,8 @@ async def test_a_cancelled_subscribe_leaves_no_member(bus: Bus, names: naming.Na
 
 
 async def test_a_cancelled_atomic_commit_stores_all_or_nothing(bus: Bus, names: naming.Names) -> None:
-    topic, output = await create_topic(bus, names("t")), await create_topic(bus, names("out"))
+    topic = await create_topic(bus, names("t"))
+    output = await create_topic(bus, names("out"))
     partition = TopicPartition(topic, 0)
     committed_count = 0
     for pause_s in (0, 0.001, 0.003, 0.006, 0.012, 0.025):
@@ -308,7 +324,8 @@ async def test_a_closed_consumer_or_bus_raises_an_error(
 async def test_a_survivor_continues_from_the_last_commit_of_a_killed_member(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, group = await create_topic(bus, names("t"), 2), names("g")
+    topic = await create_topic(bus, names("t"), 2)
+    group = names("g")
     async with (
         members.join_group(bus_location, group, [topic]) as member,
         waiting.member(bus, group, [topic], 1) as survivor,
@@ -325,7 +342,9 @@ async def test_a_survivor_continues_from_the_last_commit_of_a_killed_member(
 async def test_a_member_killed_in_an_atomic_commit_stores_all_or_nothing(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, output, group = await create_topic(bus, names("t")), await create_topic(bus, names("out")), names("g")
+    topic = await create_topic(bus, names("t"))
+    output = await create_topic(bus, names("out"))
+    group = names("g")
     partition = TopicPartition(topic, 0)
     for first, kill_at in ((0, 40), (150, 180)):
         await publish_numbers(bus, topic, first, 150)
@@ -349,12 +368,15 @@ async def test_a_member_killed_in_an_atomic_commit_stores_all_or_nothing(
 async def test_a_static_member_keeps_its_partitions_until_its_session_times_out(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, group, moves = await create_topic(bus, names("t"), 4), names("g"), Recorder()
+    topic = await create_topic(bus, names("t"), 4)
+    group = names("g")
+    moves = Recorder()
     async with (
         members.join_group(bus_location, group, [topic], member="host.f.0") as first,
         waiting.member(bus, group, [topic], 2, listener=moves, member="host.f.1") as survivor,
     ):
-        first_assignment, survivor_assignment = await first.wait_for_assignment(2), survivor.assignment()
+        first_assignment = await first.wait_for_assignment(2)
+        survivor_assignment = survivor.assignment()
         moves.calls.clear()
         async with members.join_group(bus_location, group, [topic], member="host.f.0", predecessor=first) as second:
             await waiting.wait_until_equal(lambda: second.call("assignment"), first_assignment)
@@ -365,7 +387,8 @@ async def test_a_static_member_keeps_its_partitions_until_its_session_times_out(
 
 
 async def test_members_are_listed_and_saved_offsets_replace_no_newer_ones(bus: Bus, names: naming.Names) -> None:
-    partition, group = TopicPartition(await create_topic(bus, names("t")), 0), names("g")
+    partition = TopicPartition(await create_topic(bus, names("t")), 0)
+    group = names("g")
     await publish_numbers(bus, partition.topic, 0, 2)
     assert await bus.list_members(group) == []
     async with waiting.member(bus, group, [partition.topic], 1, member="worker-1") as member:

@@ -32,7 +32,8 @@ async def test_a_rejected_record_affects_neither_its_neighbours_nor_later_record
 
 async def test_a_repeated_commit_does_not_store_its_records_again(bus: Bus, names: naming.Names) -> None:
     source, stored, rejecting = [await create_topic(bus, names(name)) for name in ("in", "stored", "rejecting")]
-    output, offsets = NewRecord(stored, b"x"), {TopicPartition(source, 0): 0}
+    output = NewRecord(stored, b"x")
+    offsets = {TopicPartition(source, 0): 0}
     async with waiting.member(bus, names("g"), [source], 1) as consumer:
         assert (consumer.is_transferring, consumer.throttled_s >= 0) == (False, True)
         for _ in range(2):

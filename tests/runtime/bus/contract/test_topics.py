@@ -39,7 +39,8 @@ SOON_S = 20.0 * TIMEOUT_FACTOR
 
 
 async def test_deleting_a_topic_deletes_its_records_and_committed_offsets(bus: Bus, names: naming.Names) -> None:
-    topic, group = await create_topic(bus, names("deleted")), names("group")
+    topic = await create_topic(bus, names("deleted"))
+    group = names("group")
     partition = TopicPartition(topic, 0)
     await bus.publish([NewRecord(topic, b"old") for _ in range(3)])
     async with bus.assign([partition], group=group) as consumer:
@@ -93,7 +94,8 @@ async def test_deleting_records_keeps_the_later_ones_at_their_offsets(bus: Bus, 
 async def test_publishing_to_a_topic_that_another_bus_deleted_stores_nothing(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    surviving, deleted = await create_topic(bus, names("stays")), await create_topic(bus, names("goes"))
+    surviving = await create_topic(bus, names("stays"))
+    deleted = await create_topic(bus, names("goes"))
     both = [NewRecord(surviving, b"x"), NewRecord(deleted, b"x")]
     await bus.publish(both)
     async with buses.open_bus(bus_location) as elsewhere:
@@ -106,7 +108,8 @@ async def test_publishing_to_a_topic_that_another_bus_deleted_stores_nothing(
 
 
 async def test_an_unknown_topic_is_an_error(bus: Bus, names: naming.Names) -> None:
-    existing, unknown = await create_topic(bus, names("known")), names("never")
+    existing = await create_topic(bus, names("known"))
+    unknown = names("never")
     calls: list[Awaitable[object]] = [
         bus.publish([NewRecord(existing, b"x"), NewRecord(unknown, b"x")]),
         bus.delete_topic(unknown),
@@ -147,7 +150,8 @@ async def test_a_new_record_bytes_max_applies_soon(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names, *, by_channel: bool
 ) -> None:
     topic = await create_topic(bus, names("limit"))
-    spec, large = (await bus.topics())[topic], [NewRecord(topic, bytes(1_200_000))]
+    spec = (await bus.topics())[topic]
+    large = [NewRecord(topic, bytes(1_200_000))]
 
     async def is_accepted() -> bool:
         with contextlib.suppress(RecordTooLargeError):
@@ -166,7 +170,8 @@ async def test_a_new_record_bytes_max_applies_soon(
 async def test_new_partitions_are_found_by_every_bus(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, group = await create_topic(bus, names("grow")), names("group")
+    topic = await create_topic(bus, names("grow"))
+    group = names("group")
     await publish_numbers(bus, topic, 0, 1)
     assert await bus.lag(group, [topic]) == {TopicPartition(topic, 0): 1}
     async with buses.open_bus(bus_location) as other:
@@ -182,7 +187,8 @@ async def test_new_partitions_are_found_by_every_bus(
 async def test_a_publisher_uses_the_partitions_that_another_process_has_added(
     bus_location: buses.BusLocation, bus: Bus, names: naming.Names
 ) -> None:
-    topic, clock = await create_topic(bus, names("grow")), JumpingClock()
+    topic = await create_topic(bus, names("grow"))
+    clock = JumpingClock()
     records = [NewRecord(topic, b"", key=b"%d" % number) for number in range(20)]
     async with buses.open_bus(bus_location, clock) as publisher:
         await publisher.publish(records)
@@ -294,7 +300,8 @@ async def test_a_compacted_topic_rejects_a_record_without_a_key(bus: Bus, names:
 
 
 async def test_a_timestamp_defaults_to_now(bus: Bus, names: naming.Names) -> None:
-    topic, before_ms = await create_topic(bus, names("stamps")), clocks.now_ms(waiting.CLOCK)
+    topic = await create_topic(bus, names("stamps"))
+    before_ms = clocks.now_ms(waiting.CLOCK)
     await publish_numbers(bus, topic, 0, 1)
     (record,) = await read_records(bus, topic, 1)
     assert before_ms <= record.timestamp_ms <= clocks.now_ms(waiting.CLOCK)
@@ -357,7 +364,8 @@ async def test_the_partition_of_a_key_is_that_of_kafkas_murmur2(bus: Bus, names:
 
 
 async def test_records_without_a_key_are_distributed_evenly(bus: Bus, names: naming.Names) -> None:
-    topic, other = await create_topic(bus, names("turn"), 3), await create_topic(bus, names("other"))
+    topic = await create_topic(bus, names("turn"), 3)
+    other = await create_topic(bus, names("other"))
     positions = await bus.publish([NewRecord(topic, b"x") for _ in range(9)])
     for _ in range(9):
         positions += (await bus.publish([NewRecord(name, b"x") for name in (topic, other, other)]))[:1]
@@ -468,7 +476,8 @@ async def test_a_channel_returns_the_first_record_or_waits_for_several(bus: Bus,
 
 async def test_the_last_sent_record_always_arrives(bus: Bus, names: naming.Names) -> None:
     """Earlier ones may be omitted."""
-    topic, target = await create_topic(bus, names("t")), await create_topic(bus, names("u"), partitions=2)
+    topic = await create_topic(bus, names("t"))
+    target = await create_topic(bus, names("u"), partitions=2)
     async with bus.channel(TopicPartition(topic, 0)) as sender, bus.channel(TopicPartition(target, 1)) as receiver:
         for name in (b"1", b"2", b"3"):
             await sender.send(build_records(target, name, partition=1)[0])

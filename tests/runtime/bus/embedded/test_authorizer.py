@@ -69,7 +69,8 @@ class Pushes:
 
 
 async def test_each_call_for_an_undeclared_resource_is_rejected(owner: EmbeddedBus, directory: Path) -> None:
-    own, secret = await get_id(owner, OWN), await get_id(owner, SECRET)
+    own = await get_id(owner, OWN)
+    secret = await get_id(owner, SECRET)
     calls: list[protocol.Call] = [
         build_write(secret),
         protocol.Write(producer=1, sent_ms=0, group="awaited", offsets=[(own, 0)]),
@@ -109,7 +110,8 @@ async def test_each_call_for_an_undeclared_resource_is_rejected(owner: EmbeddedB
 async def test_a_fetch_gets_no_undeclared_topic_also_if_that_is_created_later(
     owner: EmbeddedBus, directory: Path
 ) -> None:
-    own, secret = await get_id(owner, OWN), await get_id(owner, SECRET)
+    own = await get_id(owner, OWN)
+    secret = await get_id(owner, SECRET)
     async with connect(directory, AccessList(ACLS)) as bus, asyncio.timeout(HANG_TIMEOUT_S):
         pushes = Pushes()
         fetch = protocol.Fetch(consumer=bus._connection.attach(pushes), token=1, positions=[(secret, 0)], bytes_max=999)

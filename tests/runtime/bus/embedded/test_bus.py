@@ -66,7 +66,8 @@ async def test_only_this_user_can_reach_the_log(tmp_path: Path) -> None:
 
 
 async def test_a_file_that_is_not_a_log_is_rejected_unchanged(tmp_path: Path) -> None:
-    path, text = tmp_path / storage.FILE_NAME, b"This is no database, but a page of text.\n" * 200
+    path = tmp_path / storage.FILE_NAME
+    text = b"This is no database, but a page of text.\n" * 200
     async with EmbeddedBus(tmp_path, clock=CLOCK):
         pass
     for sql, message in (("PRAGMA user_version=99", "format 99"), ("CREATE TABLE notes(a)", "not a log of this bus")):
@@ -220,7 +221,8 @@ async def test_partitions_of_a_deleted_topic_are_lost(bus: EmbeddedBus) -> None:
 
 
 async def test_a_static_member_replaces_its_predecessor(bus: EmbeddedBus, directory: Path) -> None:
-    first, second = Recorder(), Recorder()
+    first = Recorder()
+    second = Recorder()
     async with (
         EmbeddedBus(directory, clock=CLOCK) as other,
         bus.subscribe("g", ["t"], listener=first, member="worker-1") as old,

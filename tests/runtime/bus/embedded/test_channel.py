@@ -14,7 +14,8 @@ from sixfold.bus.embedded import Settings
 from sixfold.bus.embedded.bus import EmbeddedBus
 
 CLOCK = clocks.SystemClock()
-REQUESTS, REPLIES = TopicPartition("t", 0), TopicPartition("t", 1)
+REQUESTS = TopicPartition("t", 0)
+REPLIES = TopicPartition("t", 1)
 SOON_S = 30.0
 
 

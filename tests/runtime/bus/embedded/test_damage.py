@@ -103,15 +103,19 @@ async def read_everything(directory: Path) -> object:
 
 @pytest.mark.parametrize("is_crashed", [False, True], ids=["the database", "the write-ahead log after a crash"])
 async def test_a_lost_page_or_a_flipped_bit_never_gives_a_wrong_result(tmp_path: Path, is_crashed: bool) -> None:
-    original, crashed, copy = tmp_path / "original", tmp_path / "crashed", tmp_path / "copy"
+    original = tmp_path / "original"
+    crashed = tmp_path / "crashed"
+    copy = tmp_path / "copy"
     async with EmbeddedBus(original, clock=CLOCK) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
         async with bus.assign([PARTITION], group="g") as writer:
-            records, rows = [NewRecord("t", b"r" * 9000, partition=0)], {b"long": b"v" * 6000, b"short": b"v"}
+            records = [NewRecord("t", b"r" * 9000, partition=0)]
+            rows = {b"long": b"v" * 6000, b"short": b"v"}
             await writer.commit(records=records, offsets={PARTITION: 1}, state={("table", 0): rows})
         shutil.copytree(original, crashed, ignore=shutil.ignore_patterns("*.sock"))
     source, name = (crashed, "log.sqlite-wal") if is_crashed else (original, "log.sqlite")
-    content, rng = (source / name).read_bytes(), random.Random(38)
+    content = (source / name).read_bytes()
+    rng = random.Random(38)
     damaged_contents = [b""]
     for start in range(0, len(content), integrity.PAGE_BYTES * (3 if is_crashed else 1)):
         end = min(start + integrity.PAGE_BYTES, len(content))
@@ -158,7 +162,8 @@ async def test_damage_found_by_housekeeping_is_reported_to_all(directory: Path) 
 
 
 async def test_a_read_error_of_the_disk_is_reported_as_damage(directory: Path) -> None:
-    disk, error = Disk("unreadable"), apsw.IOError("the disk does not answer")
+    disk = Disk("unreadable")
+    error = apsw.IOError("the disk does not answer")
     error.extendedresult = apsw.SQLITE_IOERR_READ  # type: ignore[attr-defined]
     async with open_bus(directory, disk) as bus, asyncio.timeout(RESPONSE_TIMEOUT_S * TIMEOUT_FACTOR):
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
@@ -258,7 +263,8 @@ def open_bus(directory: Path, disk: Disk) -> EmbeddedBus:
 async def check(directory: Path, disk: Disk, acknowledged: list[bytes], committed: int) -> None:
     """Start again after a power loss, and check that all acknowledged data is there."""
     async with open_bus(directory, disk) as bus, bus.assign([PARTITION], group="g") as consumer:
-        end, offset = (await bus.offsets(PARTITION)).end, (await bus.committed("g")).get(PARTITION, 0)
+        end = (await bus.offsets(PARTITION)).end
+        offset = (await bus.committed("g")).get(PARTITION, 0)
         records = await read_records(bus, "t", end)
         assert [record.offset for record in records] == list(range(end)), "offsets have gaps"
         assert set(acknowledged) <= {record.value for record in records}
@@ -270,7 +276,8 @@ async def check(directory: Path, disk: Disk, acknowledged: list[bytes], committe
 
 async def test_acknowledged_records_survive_a_power_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """At random moments, with none or half of the writes that were not synced."""
-    rng, disk = random.Random(7), Disk("before", directory=tmp_path / "bus")
+    rng = random.Random(7)
+    disk = Disk("before", directory=tmp_path / "bus")
     monkeypatch.setattr(os, "fsync", disk.fsync)
     async with open_bus(tmp_path / "bus", disk) as bus:
         await bus.create_topics([TopicSpec(name="t", partitions=1)])
@@ -301,7 +308,8 @@ async def test_acknowledged_records_survive_a_power_loss(tmp_path: Path, monkeyp
                 goal = len(acknowledged) + rng.randrange(1, 60)
                 publishing.set()
                 await eventually(lambda goal=goal: len(acknowledged) >= goal, "publishing goes on")  # type: ignore[misc]
-                acknowledged_snapshot, offset = list(acknowledged), committed
+                acknowledged_snapshot = list(acknowledged)
+                offset = committed
                 disk_images = [disk.after_power_loss(rng, share) for share in (0.0, 0.5)]
                 publishing.clear()
                 for number, content in enumerate(disk_images):

@@ -151,7 +151,8 @@ async def test_a_commit_with_unknown_outcome_is_stored_once(
         await bus.publish([record("input")])
         async with bus.assign([PARTITION], group="g") as consumer:
             await waiting.collect(consumer, 1)
-            records, state = [record("output")], {("table", 0): {b"key": b"row"}}
+            records = [record("output")]
+            state = {("table", 0): {b"key": b"row"}}
             signal_owner(signal.SIGSTOP)
             async with asyncio.timeout(SOON_S):
                 for _ in range(2):
@@ -169,7 +170,8 @@ async def test_a_commit_with_unknown_outcome_is_stored_once(
 
 
 async def test_concurrent_commits_with_unknown_outcomes_are_stored_once(bus: EmbeddedBus) -> None:
-    partitions, calls = [TopicPartition("t", number) for number in (0, 1)], bus._connection._calls
+    partitions = [TopicPartition("t", number) for number in (0, 1)]
+    calls = bus._connection._calls
     async with bus.assign(partitions, group="g") as consumer:
 
         def commit(partition: TopicPartition) -> Awaitable[None]:
@@ -189,7 +191,8 @@ async def test_concurrent_commits_with_unknown_outcomes_are_stored_once(bus: Emb
 
 
 async def test_a_member_does_not_keep_a_partition_that_another_had_meanwhile(bus: EmbeddedBus, directory: Path) -> None:
-    partition, listener = TopicPartition("t", 0), Recorder()
+    partition = TopicPartition("t", 0)
+    listener = Recorder()
     await bus.publish([NewRecord("t", b"x", partition=0)] * 5)
     async with EmbeddedBus(directory, clock=CLOCK) as other, other.subscribe("g", ["t"], listener=listener) as sleeper:
         assert isinstance(sleeper, GroupConsumer)
@@ -272,7 +275,8 @@ def write(client: connection.BrokerConnection, *batches: protocol.Batch, **field
 
 
 async def resend(client: connection.BrokerConnection, request: protocol.Write) -> list[int]:
-    sequence, original_sequence = request.sequence, client._sequence
+    sequence = request.sequence
+    original_sequence = client._sequence
     client._sequence = iter([sequence])  # type: ignore[assignment]
     request.retry = True
     try:

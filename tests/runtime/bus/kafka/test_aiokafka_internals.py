@@ -95,7 +95,8 @@ async def test_every_private_member_that_the_adapter_uses_exists(
 
 async def test_errors_of_two_leaders_for_one_partition_do_not_end_the_fetching(consumer: AIOKafkaConsumer) -> None:
     aiokafka_internals.fetch_with_leader_epochs(consumer, lambda _: 0, lambda *_: 0)
-    partition, first = TopicPartition("orders", 0), ValueError("first")
+    partition = TopicPartition("orders", 0)
+    first = ValueError("first")
     for error in (first, ValueError("second")):
         consumer._fetcher._set_error(partition, error)
     assert consumer._fetcher._records.pop(partition)._error is first

@@ -94,7 +94,8 @@ async def test_the_last_record_is_resent_with_backoff_while_the_broker_is_unavai
         outbox._last_sent = outbox._last_sent if next(attempts) else None
         return "rejected"
 
-    attempts, clock = iter(range(7, -1, -1)), SimpleNamespace(monotonic=lambda: 3600.0, sleep=mock.AsyncMock())
+    attempts = iter(range(7, -1, -1))
+    clock = SimpleNamespace(monotonic=lambda: 3600.0, sleep=mock.AsyncMock())
     outbox = channel.Outbox("nowhere:9092", cast("Any", None), cast("Any", clock), KafkaSettings())
     outbox._last_sent = NewRecord("t", b"1", partition=0)
     with mock.patch.multiple(outbox._brokers, open=reject, forget=lambda _: None, get_connection=lambda _: None):
@@ -126,7 +127,8 @@ async def test_a_broker_that_does_not_respond_in_time_is_disconnected(monkeypatc
     _, port_number = server.sockets[0].getsockname()
     kafka_connection = mock.Mock()
     _, kafka_connection._writer = await asyncio.open_connection("127.0.0.1", port_number)
-    broker, lost = await accepted.get(), mock.Mock()
+    broker = await accepted.get()
+    lost = mock.Mock()
     connection = raw_connection.RawConnection(kafka_connection, lost)
     first = connection.request(raw_protocol.FETCH, raw_protocol.FETCH_VERSION, [b"?"], 30.0)
     broker.write(struct.pack(">ii", 7, 1) + b"yes")
@@ -206,7 +208,8 @@ def create_client(offset: int, marker: str) -> Any:
 async def test_a_commit_is_fenced_if_its_partition_is_assigned_again_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, coordinator = create_client(5, ""), create_coordinator(tmp_path)
+    client = create_client(5, "")
+    coordinator = create_coordinator(tmp_path)
 
     async def publish(*_: object) -> None:
         await coordinator.take_over(client, [PARTITION], versions={}, fence=True)
@@ -221,7 +224,8 @@ async def test_a_commit_that_kafka_has_is_not_repeated_after_its_check_failed(tm
     coordinator = create_coordinator(tmp_path)
     await coordinator.take_over(create_client(5, ""), [PARTITION], versions={}, fence=True)
     transactions: Any = mock.AsyncMock(is_open=lambda _: transactions.open.called, **{"run.return_value": []})
-    coordinator._transactions, client = transactions, create_client(9, "atomic")  # the commit that seemed to fail
+    coordinator._transactions = transactions
+    client = create_client(9, "atomic")  # the commit that seemed to fail
     client._coordinator.fetch_committed_offsets.side_effect = [TimeoutError, mock.DEFAULT]
     for expected in (BusUnavailableError, FencedError):
         with pytest.raises(expected):

@@ -63,7 +63,8 @@ async def test_a_client_that_does_not_close_is_abandoned(
     for module in (admin, offsets, consumer, producers):
         monkeypatch.setattr(module, "STOP_TIMEOUT_S", 0.01)
     monkeypatch.setattr(connection, "CANCEL_WAIT_S", 0.01)
-    bus, stuck = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock()), Stuck()
+    bus = KafkaBus("127.0.0.1:1", data_dir=tmp_path, clock=clocks.SystemClock())
+    stuck = Stuck()
     user: Any = bus.assign([ORDERS]) if part == "consumer" else getattr(bus, part)
     user._client = stuck
     bus._publisher._sender = mock.Mock(producer=stuck, flush=mock.AsyncMock())
@@ -152,7 +153,8 @@ async def test_a_failed_close_still_closes_connections() -> None:
 async def test_all_reachable_brokers_are_used_or_all_if_none_is_reachable(
     monkeypatch: pytest.MonkeyPatch, servers: str, expected: str, timeout_s: float
 ) -> None:
-    over, getaddrinfo = threading.Event(), socket.getaddrinfo
+    over = threading.Event()
+    getaddrinfo = socket.getaddrinfo
 
     def look_up(host: str, *rest: Any, **more: Any) -> Any:
         """A name server that does not respond for `gone`."""
@@ -195,7 +197,9 @@ class Member:
 @pytest.fixture
 async def member() -> AsyncIterator[tuple[ThreadedConsumer, Any, Callable[[], Awaitable[None]]]]:
     """A consumer, its counterpart in the thread of the client, and a call that assigns the partition."""
-    client, listener, inner = ClientThread(), _ThreadedListener(None), Member()
+    client = ClientThread()
+    listener = _ThreadedListener(None)
+    inner = Member()
     client.start()
     consumer = ThreadedConsumer(client, cast("Any", inner), clocks.SystemClock(), listener)
     consumer.loop = asyncio.get_running_loop()
@@ -249,7 +253,8 @@ class Entered:
 
 
 async def test_a_client_is_closed_if_its_caller_is_cancelled_after_the_thread_has_opened_it() -> None:
-    thread, target = ClientThread(), Entered()
+    thread = ClientThread()
+    target = Entered()
     thread.start()
     entering = asyncio.create_task(_ThreadProxy(thread, target).__aenter__())
     await asyncio.sleep(0)

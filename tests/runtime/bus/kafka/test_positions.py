@@ -68,7 +68,9 @@ def test_a_rejected_epoch_is_not_taken_for_an_offset_out_of_range() -> None:
     admin: Any = mock.Mock()
     tracker = leader_epochs.EpochTracker(admin, ManualClock(0))
     tracker.logs[PARTITION] = NEW
-    fenced, out_of_range, not_leader = 74, 1, 6
+    fenced = 74
+    out_of_range = 1
+    not_leader = 6
     assert (tracker.check_response(PARTITION, 4, fenced), tracker.rejected) == (out_of_range, {PARTITION})
     assert (tracker.check_response(PARTITION, 3, 0), tracker.rejected) == (not_leader, {PARTITION})
     assert (tracker.check_response(PARTITION, 4, out_of_range), tracker.rejected) == (out_of_range, set())

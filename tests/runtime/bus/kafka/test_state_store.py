@@ -41,7 +41,8 @@ def test_a_dropped_copy_has_neither_its_checkpoint_nor_its_rows(tmp_path: Path) 
 
 
 def test_each_member_has_its_own_file_and_reuses_abandoned_ones(tmp_path: Path) -> None:
-    one, two = StateStore(tmp_path, "group.", CLOCK), StateStore(tmp_path, "group.", CLOCK)
+    one = StateStore(tmp_path, "group.", CLOCK)
+    two = StateStore(tmp_path, "group.", CLOCK)
     for state_store, value in ((one, b"one"), (two, b"two")):
         state_store.store("topic", 0, CHECKPOINT, {b"k": value})
     assert (one.get_partition("topic", 0).get(b"k"), two.get_partition("topic", 0).get(b"k")) == (b"one", b"two")

@@ -72,7 +72,8 @@ def _process_name(balancer: Balancer) -> str:
 @local_operation("ReloadLoadBalancer", Access.WRITE)
 async def reload(request: Request, *, name: str) -> Balancer:
     """Replaces the process of Sixfold's HAProxy, and waits until the new one responds."""
-    process, balancer = request.process, request.catalog.require_balancer(name)
+    process = request.process
+    balancer = request.catalog.require_balancer(name)
     if balancer.socket:
         raise UsageError(f"{name!r} uses your own HAProxy; reload it yourself, and Sixfold restores its servers")
     process_name = _process_name(balancer)

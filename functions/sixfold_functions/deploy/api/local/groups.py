@@ -121,7 +121,8 @@ def _with_traffic_switch(group: Group, update: GroupUpdate) -> Group:
                 "steps, the manual switch and old instances exist only in blue/green groups; add --blue-green"
             )
         return group
-    blue_green, extras = group.blue_green, group.extras
+    blue_green = group.blue_green
+    extras = group.extras
     if not blue_green.provisioning.action:
         blue_green = replace(blue_green, provisioning=ProvisioningOption("COPY_AUTO_SCALING_GROUP"))
     if update.keep_old_minutes is not None or not blue_green.termination.action:

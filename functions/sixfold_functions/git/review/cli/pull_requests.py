@@ -122,7 +122,8 @@ def _require_commit(pull: Json, commit: str | None) -> None:
     if commit is not None and len(commit) < 12:  # an author can easily make another commit with a shorter prefix
         raise errors.UsageError(f"--commit needs at least 12 digits of the commit's id, found {commit!r}")
     if commit is not None and not pull["sourceCommit"].startswith(commit):
-        source_commit, number = pull["sourceCommit"][:12], pull["pullRequestId"]
+        source_commit = pull["sourceCommit"][:12]
+        number = pull["pullRequestId"]
         raise errors.SixfoldError(
             f"expected commit {commit!r}, but #{number} is at {source_commit}; read `sixfold pr diff {number}`"
         )
@@ -148,7 +149,8 @@ def _format_time(time_s: float) -> str:
 
 
 def _format_headline(pull: Json) -> Markup:
-    source, destination = _get_branch(pull, "source"), _get_branch(pull, "destination")
+    source = _get_branch(pull, "source")
+    destination = _get_branch(pull, "destination")
     title = output.escape_control(pull["title"])
     return styled("[bold]#{} {}[/bold] ({} into {})", pull["pullRequestId"], title, source, destination)
 
@@ -247,7 +249,8 @@ async def create(
     Example:  sixfold pr create --title "Add a search box"
     """
     async with remote.connect(ctx, url, repository) as connection:
-        name, branch = connection.require_repository(), source or remote.read_current_branch()
+        name = connection.require_repository()
+        branch = source or remote.read_current_branch()
         if not branch:
             raise errors.UsageError("no branch is checked out here; name one with --from BRANCH")
         newest_commit = (
@@ -313,7 +316,8 @@ async def show(
     """
     async with remote.connect(ctx, url, repository) as connection:
         pull = await _find(connection, number)
-        pull_parameters, is_open = {"pullRequestId": pull["pullRequestId"]}, _get_state(pull) == "open"
+        pull_parameters = {"pullRequestId": pull["pullRequestId"]}
+        is_open = _get_state(pull) == "open"
         states = await connection.call_api(
             "GetPullRequestApprovalStates", **pull_parameters, revisionId=pull["revisionId"]
         )

@@ -101,7 +101,8 @@ class Remote:
     async def _send(self, request: httpx.Request) -> httpx.Response:
         import httpx  # slow, and `--help` does not need it
 
-        key, (path, _, query) = self._key, request.url.raw_path.decode().partition("?")
+        key = self._key
+        (path, _, query) = request.url.raw_path.decode().partition("?")
         request.headers["x-amz-date"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(clocks.SystemClock().now()))
         if key.session_token:
             request.headers["x-amz-security-token"] = key.session_token
@@ -205,7 +206,8 @@ def _find_key(url: str, data_dir: Path | None) -> _AccessKey:
     The order is: environment variables, `sixfold git login`, the data directory, the AWS CLI's configuration.
     """
     if access_key := os.environ.get("AWS_ACCESS_KEY_ID"):
-        secret, token = os.environ.get("AWS_SECRET_ACCESS_KEY", ""), os.environ.get("AWS_SESSION_TOKEN", "")
+        secret = os.environ.get("AWS_SECRET_ACCESS_KEY", "")
+        token = os.environ.get("AWS_SESSION_TOKEN", "")
         return _AccessKey("AWS_ACCESS_KEY_ID", access_key, secret, token)
     with contextlib.suppress(OSError, ValueError):
         # `credential_helper.build_helper_command` wrote this command.

@@ -15,7 +15,9 @@ from sixfold_functions.shared.root_key.seals.seal import KEY_BYTES, KeySeal, Roo
 
 CHARS_MIN = 12
 SALT_BYTES = 16
-MEMORY_KIB_MAX, ITERATIONS_MAX, PARALLELISM_MAX = 1024 * 1024, 16, 16
+MEMORY_KIB_MAX = 1024 * 1024
+ITERATIONS_MAX = 16
+PARALLELISM_MAX = 16
 """Limits for the parameters in a root key file, so that a manipulated file cannot exhaust the machine."""
 
 
@@ -36,7 +38,8 @@ class PassphraseSeal(KeySeal):
 
     def __init__(self, salt: bytes, cost: Cost) -> None:
         super().__init__()
-        self._salt, self._cost = salt, cost
+        self._salt = salt
+        self._cost = cost
 
     @classmethod
     def new(cls, passphrase: str, cost: Cost | None = None) -> Self:

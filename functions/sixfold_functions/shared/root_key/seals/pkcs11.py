@@ -50,7 +50,9 @@ class TokenSeal(Seal):
     waits_for = "PIN"
 
     def __init__(self, module: str, token: str, key_id: str = "") -> None:
-        self._module, self._token, self._key_id = module, token, key_id
+        self._module = module
+        self._token = token
+        self._key_id = key_id
         self._pin: str | None = None
 
     def __repr__(self) -> str:

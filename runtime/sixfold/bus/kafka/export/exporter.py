@@ -123,7 +123,8 @@ class KafkaExporter:
             self._replicas[name] = len(partitions[0][4])
         if versions == self._versions:
             return False
-        self._versions, self._settings_s = versions, float("-inf")
+        self._versions = versions
+        self._settings_s = float("-inf")
         return True
 
     async def _read_settings(self, partitions: Collection[TopicPartition]) -> None:
@@ -137,7 +138,8 @@ class KafkaExporter:
             name: topic_config.to_spec(name, version.partitions, self._replicas[name], configs[name])
             for name, version in self._versions.items()
         }
-        self._starts, self._settings_s = await self._lookup_offsets(offsets.fetch_start_offsets, partitions), now_s
+        self._starts = await self._lookup_offsets(offsets.fetch_start_offsets, partitions)
+        self._settings_s = now_s
 
     async def _read_page(self, positions: Mapping[str, int]) -> changes.Page:
         ids = {name: version.topic_id.hex() for name, version in self._versions.items()}
@@ -187,7 +189,8 @@ class KafkaExporter:
         selected = [partition for partition in reads if partition not in writers or writers[partition] in newest_ms]
         complete = await self._fetch_to(reads, await self._lookup_offsets(offsets.fetch_high_watermarks, selected))
         for partition in writers.keys() & selected:
-            read, until_ms = reads[partition], newest_ms[writers[partition]]
+            read = reads[partition]
+            until_ms = newest_ms[writers[partition]]
             later = (
                 offset for offset, entry in read.entries if offset >= table_ends[partition] and entry[2] > until_ms
             )
@@ -272,7 +275,8 @@ class KafkaExporter:
         has_moved = not topic_responses
         for topic, partitions in topic_responses:
             for index, code, _, _, _, aborted, *_, data in partitions:
-                partition, error = TopicPartition(topic, index), kafka.for_code(code)
+                partition = TopicPartition(topic, index)
+                error = kafka.for_code(code)
                 if error is kafka.NoError:
                     self._add_records(partition, reads[partition], ends[partition], data or b"", aborted or [])
                 elif error is kafka.OffsetOutOfRangeError:  # deleted by the retention

@@ -215,15 +215,19 @@ class KafkaImporter:
             async with contextlib.AsyncExitStack() as stack:
                 producers = _Producers(context, slot, stack)
                 for topic, index in pending_partitions:
-                    name, start = topic.spec.name, topic.starts[index]
+                    name = topic.spec.name
+                    start = topic.starts[index]
                     partition = self._partitions.get((topic.id, index), _Partition())
-                    records, end = self._read_records(partition, start), max(start, partition.end)
+                    records = self._read_records(partition, start)
+                    end = max(start, partition.end)
                     if name.endswith(changelog_topics.SUFFIX):
                         records = _with_sources(records, sources)
                         if name in self._emptied_changelogs:
                             records = _select_progress(records)
                         if topic.id not in has_readers:
-                            records, start, end = enumerate(entry for _, entry in records), 0, 0
+                            records = enumerate(entry for _, entry in records)
+                            start = 0
+                            end = 0
                     writer = _PartitionWriter(context, producers, TopicPartition(name, index), progress)
                     with connection.translate_errors(context.bootstrap, f"restoring {name}:{index}"):
                         await writer.write(records, start, end)
@@ -434,9 +438,12 @@ def _split_chunks(records: Iterable[_OffsetEntry]) -> Iterator[list[list[_Offset
         if not runs or runs[-1][-1][0] + 1 != offset:
             runs.append([])
         runs[-1].append(record)
-        count, size = count + 1, size + len(key or b"") + len(value or b"")
+        count = count + 1
+        size = size + len(key or b"") + len(value or b"")
         if count >= CHUNK_RECORDS or size >= CHUNK_BYTES:
             yield runs
-            runs, count, size = [], 0, 0
+            runs = []
+            count = 0
+            size = 0
     if runs:
         yield runs

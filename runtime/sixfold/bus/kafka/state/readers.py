@@ -69,7 +69,8 @@ class ReaderReplicas:
 
         Concurrent calls share an update. After a cancellation, the next call continues where this one ended.
         """
-        requested, losses = next(self._sequence), self._store.losses
+        requested = next(self._sequence)
+        losses = self._store.losses
         async with self._locks[log]:
             if self._updated.get(log, 0) < requested:
                 started = next(self._sequence)

@@ -222,7 +222,8 @@ class Restorer:
             versions = await self._admin.fetch_versions({log.topic for log in logs})
             outdated: dict[TopicPartition, positions.LogVersion] = {}
             for log in logs:
-                checkpoint, current = self._store.find(*log), positions.get_log_version(versions, log)
+                checkpoint = self._store.find(*log)
+                current = positions.get_log_version(versions, log)
                 if checkpoint is None or current is None or checkpoint.leader_epoch == current.leader_epoch:
                     continue
                 if checkpoint.topic_id == versions[log.topic].topic_id and (
@@ -258,7 +259,8 @@ class Restorer:
         if checkpoint is not None and topic_id is not None and checkpoint.topic_id == topic_id:
             # A tombstone is kept for `tombstone_ms` after compaction first saw it. Half of this is a margin for
             # clock differences.
-            age_ms, age_ms_max = now_ms - checkpoint.synced_ms, tombstone_ms // 2
+            age_ms = now_ms - checkpoint.synced_ms
+            age_ms_max = tombstone_ms // 2
             nothing_new = checkpoint.next_offset >= offsets.end
             # The end may not include the last transaction marker yet. A larger difference means that the log has lost
             # records.

@@ -160,7 +160,8 @@ def _unpack_entry(entry: bytes) -> dict[bytes, bytes]:
     Each row is stored as two lengths of four bytes, the key's suffix (the part after the prefix), and the row's value.
     Returns a dict from suffix to value.
     """
-    rows, position = dict[bytes, bytes](), 0
+    rows = dict[bytes, bytes]()
+    position = 0
     while position < len(entry):
         key_bytes, value_bytes = _LENGTHS.unpack_from(entry, position)
         position += _LENGTHS.size
@@ -274,7 +275,8 @@ def try_open(path: Path, number_bytes: int, bytes_max: int) -> LmdbFile | None:
     except platform.UnsupportedPlatformError:
         boot_id = str(uuid.uuid4())  # a reboot cannot be ruled out, so the file is never reused
     written_by = f"{_FORMAT} {boot_id}"
-    lock, boot = FileLock(path.with_suffix(".lock")), path.with_suffix(".boot")
+    lock = FileLock(path.with_suffix(".lock"))
+    boot = path.with_suffix(".boot")
     try:
         lock.acquire()
     except LockHeldError:

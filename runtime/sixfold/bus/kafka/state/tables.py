@@ -122,7 +122,8 @@ class Tables:
         checkpoint = self._store.find(*write.log)
         if checkpoint is None:
             return write
-        version, epoch = self._versions.get(write.log.topic), checkpoint.leader_epoch
+        version = self._versions.get(write.log.topic)
+        epoch = checkpoint.leader_epoch
         if version is not None and version.topic_id == checkpoint.topic_id and write.log.partition in version.leaders:
             epoch = max(epoch, version.leaders[write.log.partition].epoch)
         return write._replace(first_offset_min=checkpoint.next_offset, leader_epoch=epoch)
