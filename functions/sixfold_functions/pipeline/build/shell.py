@@ -61,21 +61,14 @@ class Shell:
 
         That shell later starts a second one, which runs the build's commands.
         """
-        # Use our own pipe: asyncio's `wait` would also wait until every process has closed asyncio's pipe.
-        read_fd, write_fd = os.pipe()
-        self._read_task = asyncio.create_task(self._read(read_fd))
+        spawn_task = asyncio.create_task(self._spawn())
         try:
-            self._child = await asyncio.create_subprocess_exec(
-                *(*self._isolation.command, "-c", _OUTER),
-                cwd="/",
-                env=self._isolation.environment,
-                stdin=asyncio.subprocess.PIPE,
-                stdout=write_fd,
-                stderr=asyncio.subprocess.STDOUT,
-                start_new_session=True,
-            )
-        finally:
-            os.close(write_fd)
+            self._child = await asyncio.shield(spawn_task)
+        except asyncio.CancelledError:
+            # asyncio would kill only the first process, and may wait for the others. `close` kills them all.
+            with contextlib.suppress(OSError):
+                self._child = await spawn_task
+            raise
         # If the machine runs out of memory, the kernel kills a build first.
         limits = f"ulimit -c 0; ulimit -f {file_bytes_max // 512}; echo 1000 >/proc/self/oom_score_adj"
         if not self._isolation.engine:  # a container has its own limit
@@ -90,6 +83,23 @@ class Shell:
             if self.init is None:
                 raise ShellError("the build's processes are not visible; the container engine must run on this machine")
             self._init_handle = platform.open_process(self.init)
+
+    async def _spawn(self) -> asyncio.subprocess.Process:
+        # Use our own pipe: asyncio's `wait` would also wait until every process has closed asyncio's pipe.
+        read_fd, write_fd = os.pipe()
+        self._read_task = asyncio.create_task(self._read(read_fd))
+        try:
+            return await asyncio.create_subprocess_exec(
+                *(*self._isolation.command, "-c", _OUTER),
+                cwd="/",
+                env=self._isolation.environment,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=write_fd,
+                stderr=asyncio.subprocess.STDOUT,
+                start_new_session=True,
+            )
+        finally:
+            os.close(write_fd)
 
     def configure(self, program: str, environment: Mapping[str, str]) -> None:
         """Sets the shell program that runs the build's commands, and their environment variables.
