@@ -91,8 +91,8 @@ def test_a_hook_that_fails_skips_all_later_events_and_nothing_is_installed(cloud
 
 
 @pytest.mark.slow
-def test_a_file_that_no_deployment_installed_stops_the_next_and_takes_the_installed_files(cloud: Cloud) -> None:
-    """Install removes the earlier revision's files before it copies."""
+def test_a_file_that_no_deployment_installed_stops_the_next_and_the_installed_files_stay(cloud: Cloud) -> None:
+    """AWS's agent removes the earlier revision's files before it finds the conflict."""
     group = cloud.group(agents=1)
     cloud.deploy(group, revision("A"))
     (app_directory(cloud, group) / "extra.txt").write_text("theirs")
@@ -100,7 +100,7 @@ def test_a_file_that_no_deployment_installed_stops_the_next_and_takes_the_instal
     install = get_events(cloud, failed)[1]["Install"]
     assert (failed["status"], install["status"]) == ("Failed", "Failed")
     assert "extra.txt" in install["diagnostics"]["message"]
-    assert read_installed(cloud, group) == {"extra.txt": "theirs"}
+    assert read_installed(cloud, group) == {"app.txt": "A", "extra.txt": "theirs"}
     (app_directory(cloud, group) / "extra.txt").unlink()
     assert cloud.deploy(group, revision("B", "extra.txt"))["status"] == "Succeeded"
     assert read_installed(cloud, group) == {"app.txt": "B", "extra.txt": "B"}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -86,6 +87,24 @@ def test_the_next_install_takes_away_what_the_last_one_brought_and_nothing_else(
         *("srv", "srv/web", "srv/web/b", "srv/web/new", "srv/web/new/c"),
         *("srv/web/logs", "srv/web/logs/written-by-the-service"),
     }
+
+
+@pytest.mark.parametrize(("options", "problem"), [("ro", "read-only file system"), ("size=64k", "are free")])
+def test_a_file_system_that_cannot_take_the_revision_is_noticed_before_the_last_one_is_removed(
+    directory: StateDirectory, tmp_path: Path, options: str, problem: str
+) -> None:
+    installer.install(directory, GROUP, spec(ALL), revision(tmp_path / "r1", "a"))
+    archive = write_files(tmp_path / "r2", {"large": "x" * 100_000})
+    mount_point = directory.root / "mnt"
+    mount_point.mkdir()
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", mount_point], check=False).returncode:
+        missing("only root can mount a file system")
+    try:
+        with pytest.raises(installer.InstallError, match=problem):
+            installer.install(directory, GROUP, spec("  - {source: /, destination: /mnt/web}\n"), archive)
+    finally:
+        subprocess.run(["umount", mount_point], check=True)
+    assert tree(directory) == {"mnt", "srv", "srv/web", "srv/web/a"}
 
 
 @pytest.mark.parametrize("completed_steps", range(7))

@@ -9,8 +9,10 @@ Source for order, conflicts and manifest: aws-codedeploy-agent, installer.rb and
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import errno
+import functools
 import grp
 import os
 import posixpath
@@ -264,6 +266,7 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
         _check_permission(permission, f"{spec.file}:{permission.line}")
     removed = _predict_removals(_read_manifest(directory, group_id))
     plan = build_plan(spec, archive, directory.root, removed)
+    _check_file_systems(plan, removed)
     undo(directory, group_id)
     if removed:  # a process may have written to a directory meanwhile, so that it was not removed
         plan = build_plan(spec, archive, directory.root)
@@ -281,6 +284,45 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
         if created_paths != new_paths:
             _write_manifest(directory, group_id, created_paths)
     return plan
+
+
+def _check_file_systems(plan: Plan, removed: Set[Path]) -> None:
+    """Raises InstallError if a file system of `plan` is read-only, or too small even after the `removed` paths."""
+    needed_bytes = collections.Counter[int]()
+    directories: dict[int, Path] = {}
+    find_existing = functools.cache(_find_existing_directory)
+    for instruction in plan.instructions:
+        if not isinstance(instruction, Mkdir | Copy):
+            continue
+        directory, device = find_existing(Path(instruction.path).parent)
+        directories[device] = directory
+        if isinstance(instruction, Copy):
+            needed_bytes[device] += os.lstat(instruction.source).st_size
+    overwritten = {Path(copy.path) for copy in plan.instructions if isinstance(copy, Copy)}
+    for path in removed | overwritten:
+        with contextlib.suppress(OSError):
+            status = path.lstat()
+            needed_bytes[status.st_dev] -= status.st_size
+    for device, directory in directories.items():
+        usage = os.statvfs(directory)
+        free_bytes = usage.f_frsize * (usage.f_bavail if os.geteuid() else usage.f_bfree)
+        if usage.f_blocks and needed_bytes[device] > free_bytes:  # without a limit, a file system reports no blocks
+            raise InstallError(
+                f"the revision needs {needed_bytes[device]} more bytes in {directory}, and {free_bytes} are free; "
+                "delete other files there"
+            )
+
+
+def _find_existing_directory(path: Path) -> tuple[Path, int]:
+    """Returns the nearest directory at or above `path` that exists, and its device. Raises InstallError."""
+    directory = next(ancestor for ancestor in (path, *path.parents) if _is_real_directory(ancestor))
+    if os.statvfs(directory).f_flag & os.ST_RDONLY:
+        raise InstallError(f"{directory} is on a read-only file system; change the `destination`, or the mount")
+    return directory, directory.stat().st_dev
+
+
+def _is_real_directory(path: Path) -> bool:
+    return os.path.isdir(path) and os.path.realpath(path) == str(path)
 
 
 def _check_permission(permission: Permission, location: str) -> None:
