@@ -48,6 +48,14 @@ _MFD_CLOEXEC = 1
 _FICLONE = 0x40049409
 _M_ARENA_MAX = -8
 _UCRED = struct.Struct("iII")
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 1
+_DIAG_REQUEST = struct.Struct("=IHH8x BB2xi 2s2s16s16s4xq")
+"""`nlmsghdr` with length, type and flags; `inet_diag_req_v2` with family, protocol, states, ports, addresses, cookie."""
+_DIAG_RESPONSE = struct.Struct("=4xH10x xB62xII")
+"""`nlmsghdr` with the type; `inet_diag_msg` with state, uid and inode."""
+_TCP_LISTEN = 10
 """Process, user and group."""
 
 # From macOS's sys/un.h and sys/ucred.h.
@@ -219,6 +227,28 @@ def peer_credentials(connection: socket.socket) -> PeerCredentials:
         return PeerCredentials(connection.getsockopt(_SOL_LOCAL, _LOCAL_PEERPID), uid)
     except OSError:  # the peer has disconnected
         return PeerCredentials(0, uid)
+
+
+def find_tcp_peer_uid(connection: socket.socket) -> int:
+    """Returns the user who has opened the other end of a TCP connection over IPv4 on this machine.
+
+    Raises OSError, also if the peer has closed its socket, or UnsupportedPlatformError. Source: sock_diag(7).
+    """
+    if not hasattr(socket, "AF_NETLINK"):
+        raise _needs_linux_error("Identifying the user of a TCP connection", "sock_diag")
+    ends = (connection.getpeername(), connection.getsockname())
+    ports = [port.to_bytes(2) for _, port in ends]
+    addresses = [socket.inet_aton(host) for host, _ in ends]
+    header = (_DIAG_REQUEST.size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST)
+    request = _DIAG_REQUEST.pack(*header, socket.AF_INET, socket.IPPROTO_TCP, -1, *ports, *addresses, -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.send(request)
+        response = netlink.recv(4096).ljust(_DIAG_RESPONSE.size, b"\0")
+    message_type, state, uid, inode = _DIAG_RESPONSE.unpack_from(response)
+    # A closed socket has the uid 0. Without a socket, the kernel reports one that listens on its port.
+    if message_type != _SOCK_DIAG_BY_FAMILY or state == _TCP_LISTEN or not inode:
+        raise OSError(errno.ENOTCONN, "the kernel reports no open socket at the other end of the connection")
+    return int(uid)
 
 
 @contextlib.contextmanager

@@ -40,7 +40,7 @@ def copy_example(clone: Path, port: int) -> None:
     """Gives the reader a clone whose service listens on `port`."""
     ignored = shutil.ignore_patterns(".git", "secrets.yaml", "__pycache__")
     example = shutil.copytree(ROOT / EXAMPLE, clone / EXAMPLE, ignore=ignored)
-    for path in (example / "app/greeter.py", example / "scripts/validate.sh"):
+    for path in (example / "app/service.py", example / "scripts/validate.sh"):
         path.write_text(path.read_text().replace("8080", str(port)))
     (clone / ".venv").symlink_to(sys.prefix)
 
@@ -106,16 +106,16 @@ def test_a_pushed_service_decrypts_its_secret_also_after_a_reboot(
         assert machine.run("systemctl", "show", "--value", "--property=NRestarts", "greeter").stdout == "0\n"
         assert len(sixfold.json("deploy", "list")) == 1
 
-        def run_as(user: str, script: str, role_user: str = "greeter") -> subprocess.CompletedProcess[str]:
-            load_role = f"set -a; . /var/lib/sixfold-agent/role/{role_user}.env"
+        def run_as(user: str, script: str) -> subprocess.CompletedProcess[str]:
+            load_role = "set -a; . /var/lib/sixfold-agent/role/environment"
             shell = ("env", "-i", "PATH=/usr/local/bin:/usr/bin", "sh", "-c", f"{load_role}; {script}")
             return machine.run("setpriv", f"--reuid={user}", "--regid=nogroup", "--clear-groups", *shell)
 
         assert run_as("greeter", "sops decrypt /srv/greeter/secrets.yaml").stdout == f"PASSWORD: {PASSWORD}\n"
         other_user = run_as("daemon", "sops decrypt /srv/greeter/secrets.yaml")
-        assert (other_user.stdout, "denied" in other_user.stderr) == ("", True), other_user.stderr
+        assert (other_user.stdout, "--role-user" in other_user.stderr) == ("", True), other_user.stderr
         aws = f"{python_of(peers.AWSCLI)} -m awscli sts get-caller-identity --query Arn --output text"
-        assert run_as("root", aws, "root").stdout.endswith(":assumed-role/greeter/web-1\n")
+        assert run_as("root", aws).stdout.endswith(":assumed-role/greeter/web-1\n")
         fetch = 'curl -s -H "Authorization: $(cat $AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE)" $AWS_CONTAINER_CREDENTIALS_FULL_URI'
         credentials = json.loads(run_as("greeter", fetch).stdout)
         operator_key = (clone / ".sixfold/credentials/bootstrap.token").read_text().strip()

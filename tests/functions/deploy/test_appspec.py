@@ -182,6 +182,7 @@ def test_a_mode_that_ruby_misreads_is_set_as_written_with_a_warning() -> None:
             "cp -r ./deployment-root/$DEPLOYMENT_GROUP_ID/$DEPLOYMENT_ID/deployment-archive /srv",
             "starts in its revision",
         ),
+        ("find /opt/codedeploy-agent -name appspec.yml", "use `find -L`"),
         ("rm -f *-cleanup", "set file_exists_behavior"),
         ("unzip ../bundle.tar", "no bundle.tar"),
         ("sudo systemctl restart codedeploy-agent", "sixfold-agent"),

@@ -6,7 +6,6 @@ import asyncio
 import datetime
 import json
 import os
-import pwd
 import socket
 import stat
 import subprocess
@@ -77,10 +76,7 @@ def read_token(environment: Mapping[str, str]) -> str:
 
 
 def read_environment(system: System, instance: str) -> dict[str, str]:
-    """That of the agent's own user."""
-    return login.read_environment_file(
-        system.directory(instance) / "role" / f"{pwd.getpwuid(os.geteuid()).pw_name}.env"
-    )
+    return login.read_environment_file(system.directory(instance) / "role" / "environment")
 
 
 async def request_credentials(environment: Mapping[str, str], token: str | None = None) -> httpx.Response:
@@ -209,20 +205,24 @@ async def test_only_named_users_have_the_role(system: System, open_directory: Pa
     await system.start_agent("i-5", "users", options=(f"--directory={directory}", "--role-user=nobody"))
     await sixfold(system, "role create users --for-instances", "deploy associate-profile users i-5")
 
-    async def read_token_as(user: str) -> str:
-        files = hooks(AfterInstall='cat "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" >/dev/null')
+    request = (
+        'curl -sSf --noproxy "*" -H "Authorization: $(cat "$AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")" '
+        '"$AWS_CONTAINER_CREDENTIALS_FULL_URI" >/dev/null'
+    )
+
+    async def deploy_as(user: str) -> str:
+        files = hooks(AfterInstall=request)
         files["appspec.yml"] += f"      runas: {user}\n"
         return (await system.deploy(f"d-{user}", files, group="users")).status
 
-    def can_read(user: str) -> bool:
-        return any(
-            subprocess.run(["test", "-r", path], user=user, extra_groups=[]).returncode == 0
-            for path in directory.glob("role/*.token")
-        )
+    def has_role(user: str) -> bool:
+        environment = login.read_environment_file(directory / "role" / "environment")
+        return subprocess.run(["sh", "-c", request], user=user, extra_groups=[], env=environment).returncode == 0
 
-    assert [await read_token_as("nobody"), await read_token_as("daemon")] == ["Succeeded", "Failed"]
+    assert [await deploy_as("nobody"), await deploy_as("daemon")] == ["Succeeded", "Failed"]
     assert "--role-user daemon" in "".join(path.read_text() for path in directory.glob("revisions/*/*/logs/*"))
-    assert [can_read("nobody"), can_read("daemon")] == [True, False]
+    assert await asyncio.to_thread(list, map(has_role, ("root", "nobody", "daemon"))) == [True, True, False]
     await system.kill_agent("i-5")
     await system.start_agent("i-5", "users", options=(f"--directory={directory}",))
-    assert not can_read("nobody")
+    assert await asyncio.to_thread(list, map(has_role, ("root", "nobody"))) == [True, False]
+    await system.kill_agent("i-5")  # before its directory is deleted

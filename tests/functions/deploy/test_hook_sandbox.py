@@ -65,7 +65,10 @@ def test_a_hook_sees_its_own_files_and_no_others(user: str, data_dir: Path) -> N
     output = users.run_as(user, lambda: run_hook(data_dir, f"find {data_dir}; touch {data_dir}/made; cat /etc/shadow"))
     visible = {Path(line) for line in output.splitlines() if line.startswith("/")}
     instance = get_instance_directory(data_dir, "i-1")
-    own = [instance / name for name in ("root", "home", "tmp", "revisions/group/deployment/deployment-archive/hook.sh")]
+    own = [
+        instance / name
+        for name in ("root", "home", "tmp", "role", "revisions/group/deployment/deployment-archive/hook.sh")
+    ]
     visible = {path for path in visible if instance / "tmp" not in path.parents}  # mount points of what lies in /tmp
     assert visible == {
         ancestor for path in own for ancestor in (path, *path.parents) if ancestor.is_relative_to(data_dir)

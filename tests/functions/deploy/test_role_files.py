@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import pwd
 import socket
 import ssl
 import threading
@@ -15,6 +17,7 @@ import httpx
 import pytest
 from tests.support.timeouts import HANG_TIMEOUT_S
 
+from sixfold import platform
 from sixfold_functions.deploy.agent import agent, credentials_endpoint, role_files
 from sixfold_functions.deploy.agent.gateway_client import UnreachableError
 from sixfold_functions.deploy.agent.settings import Settings
@@ -24,8 +27,8 @@ ENDPOINT = role_files.Endpoint(1, "token")
 
 
 @contextlib.contextmanager
-def run_server(fetch: Callable[[], bytes], now: Callable[[], float]) -> Iterator[role_files.Endpoint]:
-    server = credentials_endpoint.CredentialsServer(0, fetch, now)
+def run_server(fetch: Callable[[], bytes], now: Callable[[], float], *users: str) -> Iterator[role_files.Endpoint]:
+    server = credentials_endpoint.CredentialsServer(0, fetch, now, users)
     thread = threading.Thread(target=server.serve)
     thread.start()
     try:
@@ -57,6 +60,28 @@ def test_idle_connections_do_not_block_the_role() -> None:
         ]
         assert get(endpoint).text == "1"
         assert connections[0].recv(1) == b""
+
+
+def test_a_user_has_the_role_from_its_creation_to_its_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
+    accounts: dict[str, pwd.struct_passwd] = {}
+    monkeypatch.setattr(pwd, "getpwnam", accounts.__getitem__)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)  # the agent is another user than this client
+    with run_server(lambda: b"1", lambda: 0, "late") as endpoint:
+        assert "--role-user" in get(endpoint).json()["message"]
+        accounts["late"] = pwd.getpwuid(os.getuid())
+        assert get(endpoint).text == "1"
+        del accounts["late"]
+        assert get(endpoint).status_code == 403
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1"])  # Java connects in the second way
+def test_the_user_of_a_connection_is_known_only_while_it_is_open(host: str) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with socket.create_connection((host, listener.getsockname()[1])):
+            connection, _ = listener.accept()
+            assert platform.find_tcp_peer_uid(connection) == os.geteuid()
+        with connection, pytest.raises(OSError, match="no open socket"):
+            platform.find_tcp_peer_uid(connection)
 
 
 def build_settings(directory: Path, **changes: Any) -> Settings:

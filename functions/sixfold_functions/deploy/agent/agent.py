@@ -321,7 +321,9 @@ class Agent:
     def _listen(self) -> Iterator[None]:
         """Opens the credentials endpoint on the port of the last run, and writes the files that name it."""
         last_port = role_files.read_port(self._settings)
-        self._credentials_server = CredentialsServer(last_port, self._connection.fetch_credentials, _now_s)
+        self._credentials_server = CredentialsServer(
+            last_port, self._connection.fetch_credentials, _now_s, self._settings.role_users
+        )
         with contextlib.closing(self._credentials_server):
             endpoint = self._credentials_server.endpoint
             if last_port not in (0, endpoint.port):

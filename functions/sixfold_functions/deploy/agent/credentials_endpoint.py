@@ -1,7 +1,8 @@
 """Serves credentials of the instance's role on loopback, as AWS's SDKs expect, for as long as the agent runs.
 
-A request needs the token that `role_files` gives to the users who have the role. Each start of the agent replaces the
-token, because another program may have listened on the port in the meantime. Credentials stay in memory.
+A request needs the token of `role_files`. Each start of the agent replaces it, because another program may have
+listened on the port in the meantime. If the role has further users, the kernel says whose connection it is. Their names
+are resolved for each request, so a user can be created or deleted at any time. Credentials stay in memory.
 
 Source: AWS SDKs and Tools Reference Guide, "Container credential provider".
 """
@@ -14,11 +15,13 @@ import http.client
 import io
 import json
 import os
+import pwd
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
+from sixfold import errors, platform
 from sixfold_functions.deploy.agent.gateway_client import RejectedError, UnreachableError
 from sixfold_functions.deploy.agent.role_files import PATH, Endpoint
 
@@ -34,10 +37,13 @@ CONNECTIONS_MAX = 64
 class CredentialsServer:
     """The HTTP server from which programs on an instance get the credentials of its role."""
 
-    def __init__(self, port: int, fetch: Callable[[], bytes], now: Callable[[], float]) -> None:
+    def __init__(
+        self, port: int, fetch: Callable[[], bytes], now: Callable[[], float], users: Sequence[str] = ()
+    ) -> None:
         """Listens on `port`, or on a free port if that one is 0 or in use. Raises OSError.
 
-        `fetch` requests credentials from the gateway, and `now` returns the time in seconds.
+        `fetch` requests credentials from the gateway, and `now` returns the time in seconds. `users` have the role
+        besides the agent's own user.
         """
         try:
             self._listener = socket.create_server(("127.0.0.1", port))
@@ -46,6 +52,7 @@ class CredentialsServer:
         self.endpoint = Endpoint(self._listener.getsockname()[1], os.urandom(32).hex())
         self._fetch = fetch
         self._now = now
+        self._users = users
         self._is_closed = False
         self._cached: tuple[float, bytes] | None = None
         """The time at which credentials arrived, and their JSON."""
@@ -93,7 +100,7 @@ class CredentialsServer:
             finally:
                 with self._unauthenticated_lock, contextlib.suppress(ValueError):
                     self._unauthenticated.remove(connection)
-            status, body = self._respond(head)
+            status, body = self._respond(connection, head)
             response_head = (
                 f"HTTP/1.1 {status.value} {status.phrase}\r\n"
                 "Content-Type: application/json\r\n"
@@ -103,7 +110,7 @@ class CredentialsServer:
             )
             connection.sendall(response_head.encode() + body)
 
-    def _respond(self, head: bytes) -> tuple[HTTPStatus, bytes]:
+    def _respond(self, connection: socket.socket, head: bytes) -> tuple[HTTPStatus, bytes]:
         request_line, _, header_lines = head.partition(b"\r\n")
         token = str(http.client.parse_headers(io.BytesIO(header_lines)).get("Authorization", ""))
         if not hmac.compare_digest(token.encode(errors="replace"), self.endpoint.token.encode()):
@@ -115,11 +122,23 @@ class CredentialsServer:
         if request_line.split()[:2] != [b"GET", PATH.encode()]:
             return HTTPStatus.NOT_FOUND, _encode_error("NotFound", f"expected GET {PATH}")
         try:
+            self._check_user(connection)
             return HTTPStatus.OK, self._get_credentials()
         except RejectedError as error:
             return HTTPStatus.FORBIDDEN, _encode_error("AccessDenied", str(error))
         except UnreachableError as error:
             return HTTPStatus.SERVICE_UNAVAILABLE, _encode_error("ServiceUnavailable", str(error))
+
+    def _check_user(self, connection: socket.socket) -> None:
+        """Raises RejectedError unless the user of the connection has the role."""
+        if not self._users:
+            return  # only the agent's user can read the token
+        try:
+            uid = platform.find_tcp_peer_uid(connection)
+        except (OSError, errors.SixfoldError) as error:
+            raise RejectedError(f"cannot identify the user of this request: {error}") from error
+        if uid != os.geteuid() and uid not in map(_find_uid, self._users):
+            raise RejectedError(f"the user {uid} does not have the instance's role; the agent's --role-user gives it")
 
     def _get_credentials(self) -> bytes:
         if not self._fetch_slots.acquire(blocking=False):
@@ -135,6 +154,13 @@ class CredentialsServer:
                 return credentials
         finally:
             self._fetch_slots.release()
+
+
+def _find_uid(user: str) -> int | None:
+    try:
+        return pwd.getpwnam(user).pw_uid
+    except KeyError:  # a hook may create the user later
+        return None
 
 
 def _read_head(connection: socket.socket) -> bytes:

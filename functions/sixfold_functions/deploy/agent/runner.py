@@ -241,7 +241,7 @@ class _Runner:
     def _build_role_environment(self, user: str | None, log: hook_script.ScriptLog) -> dict[str, str]:
         if self._role_files is None:
             return {}
-        self._role_files.update()  # an earlier script may have created a user
+        self._role_files.update()
         environment = self._role_files.build_environment(user)
         if not environment:
             log.write_line(f"[agent]{user} does not have the instance's role; the agent's --role-user {user} gives it")

@@ -24,6 +24,10 @@ DEPLOYMENT_ROOT = Assumption(
 _ASSUMPTIONS = (
     DEPLOYMENT_ROOT,
     Assumption(
+        re.compile(r"""\bfind +["']?/opt/codedeploy-agent(?![^ ]*(?:DEPLOYMENT_ID|deployment-archive))"""),
+        "a group's directory in /opt/codedeploy-agent is a symbolic link; use `find -L`",
+    ),
+    Assumption(
         re.compile(r"""(?:^|[\s="'])(?:\./)?deployment-root/"""),
         "a hook starts in its revision, not in /opt/codedeploy-agent; use `.` for the revision",
     ),
