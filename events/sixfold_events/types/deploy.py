@@ -9,6 +9,9 @@ in one order.
 
 from __future__ import annotations
 
+import base64
+import hashlib
+
 import msgspec
 
 from sixfold_events.event import Event
@@ -367,3 +370,8 @@ class AgentCommandIssued(Event, topic="deploy.commands", key="instance", version
     expires_at_ms: int
     instance_id: InstanceId = NO_INSTANCE
     """Distinguishes the instance from a later one with the same name."""
+
+
+def derive_deployment_id(seed: str) -> str:
+    """Returns an id in CodeDeploy's form, for example `d-4ZK7Q2MNA`. The same seed gives the same id."""
+    return "d-" + base64.b32encode(hashlib.sha256(seed.encode()).digest()).decode()[:9]

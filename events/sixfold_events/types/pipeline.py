@@ -122,7 +122,7 @@ class ActionReported(Event, topic=REQUESTS, key="pipeline", type="pipeline.actio
     pipeline: PipelineId
     execution: str
     run: str
-    """Id of the action execution or rule execution."""
+    """Id of the action execution or rule execution, or of its deployment."""
     status: str
     """`InProgress`, `Succeeded`, `Failed`, or `Abandoned` if its time is over."""
     summary: str = ""

@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -57,11 +55,6 @@ TRAFFIC: Mapping[str, str] = {"BlockTraffic": "block", "AllowTraffic": "allow"}
 """The lifecycle events that the load balancer runs, with their actions. Agents run all others."""
 OLD_SCRIPTS = ("BeforeBlockTraffic", "AfterBlockTraffic", "ApplicationStop")
 """The lifecycle events whose scripts come from the installed revision."""
-
-
-def derive_deployment_id(seed: str) -> str:
-    """Returns an id in CodeDeploy's form, for example `d-4ZK7Q2MNA`. The same seed gives the same id."""
-    return "d-" + base64.b32encode(hashlib.sha256(seed.encode()).digest()).decode()[:9]
 
 
 def is_repair(spec: DeploymentSpec | DeploymentChanged) -> bool:

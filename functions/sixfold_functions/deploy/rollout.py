@@ -32,6 +32,7 @@ from sixfold_events.types.deploy import (
     RetirementRequested,
     Step,
     TrafficChangeRequested,
+    derive_deployment_id,
 )
 from sixfold_functions.deploy import model
 from sixfold_functions.deploy import plan as plans
@@ -267,7 +268,7 @@ class _Decision:
         elif good and joined:
             seed = f"{self.group.id}/{self.group.recent_ids[-1]}/{model.JOIN}"
             deployment = self._create_deployment(
-                model.build_repair(good, model.derive_deployment_id(seed), model.JOIN, list(joined))
+                model.build_repair(good, derive_deployment_id(seed), model.JOIN, list(joined))
             )
             self.group = replace(self.group, joined=())
         else:
@@ -434,7 +435,7 @@ class _Decision:
         """Queues a rollback of the running deployment if needed. Returns a sentence about it for users, or ""."""
         deployment, plan, good = self.running, self.plan, self.group.last_good
         touched = [name for name, status in deployment.statuses.items() if status != model.SKIPPED]
-        rollback_id, creator = model.derive_deployment_id(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
+        rollback_id, creator = derive_deployment_id(f"{deployment.id}/rollback"), model.ROLLBACK + deployment.id
         if model.is_repair(deployment.spec):
             if plan.after_failure is None:
                 return ""

@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from sixfold_events import Event
-from sixfold_events.types.deploy import DeploymentStopRequested
+from sixfold_events.types.deploy import DeploymentStopRequested, derive_deployment_id
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_events.types.pipeline import (
     ActionReported,
@@ -447,7 +447,9 @@ class PipelineStateMachine:
             application, group = (run.configuration.get(key, "") for key in ("ApplicationName", "DeploymentGroupName"))
             stop_reason = f"pipeline {execution.pipeline}: {reason}"
             self.events.append(
-                DeploymentStopRequested(application=application, group=group, deployment_id=run.id, reason=stop_reason)
+                DeploymentStopRequested(
+                    application=application, group=group, deployment_id=derive_deployment_id(run.id), reason=stop_reason
+                )
             )
 
     def abandon(self, execution: Execution, reason: str) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_events.types.pipeline import Artifact, Origin
 from sixfold_events.unique_ids import PipelineId
 
@@ -421,6 +422,10 @@ class Execution(msgspec.Struct, kw_only=True, omit_defaults=True):
     def run(self, run_id: str) -> Run | None:
         """Returns the run of an action or a rule that has the id `run_id`, or None."""
         return next((run for run in self.runs if run.id == run_id), None)
+
+    def find_deployment_run(self, deployment_id: str) -> Run | None:
+        """Returns the run that has requested a deployment, or None."""
+        return next((run for run in self.runs if derive_deployment_id(run.id) == deployment_id), None)
 
     def get_current_runs(self, stage: str, kind: str = ACTION) -> dict[str, Run]:
         """Returns the runs of a stage's actions or rules, by name. Runs that a retry has replaced are left out."""

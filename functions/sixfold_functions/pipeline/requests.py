@@ -413,8 +413,10 @@ _SIGNALS: Mapping[str, Callable[[PipelineStateMachine, PipelineSignalled], None]
 
 def _report(machine: PipelineStateMachine, report: ActionReported) -> None:
     execution = machine.executions.get(report.execution)
-    run = execution.run(report.run) if execution else None
-    if execution is None or run is None:
+    if execution is None:
+        return
+    run = execution.run(report.run) or execution.find_deployment_run(report.run)
+    if run is None:
         return
     if report.status not in (IN_PROGRESS, SUCCEEDED, FAILED, ABANDONED):
         raise RejectionError("Validation", f"the status is {report.status[:50]!r}; expected Succeeded or Failed")

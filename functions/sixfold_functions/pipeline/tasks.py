@@ -23,7 +23,7 @@ from sixfold.bus import BusError
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_events import Event
-from sixfold_events.types.deploy import DeploymentRequested
+from sixfold_events.types.deploy import DeploymentRequested, derive_deployment_id
 from sixfold_events.types.pipeline import ActionReported
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.git import client as git
@@ -156,11 +156,12 @@ async def _deploy(process: Process, work: Work) -> Outcome:
     archive = await artifacts.as_archive(process, input_artifact, "tar.gz", work.execution)
     if await _has_ended(process, work):
         return None
-    recipient = deploy.build_deployment_owner(work.run)
+    deployment_id = derive_deployment_id(work.run)
+    recipient = deploy.build_deployment_owner(deployment_id)
     await process.objects.share(artifacts.build_owner(archive.execution), archive.digest, recipient)
     configuration = work.action.configuration
     return DeploymentRequested(
-        deployment_id=work.run,
+        deployment_id=deployment_id,
         application=application,
         group=group,
         revision=input_artifact.revision or (work.origin.commit if work.origin else archive.digest),

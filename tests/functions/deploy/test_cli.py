@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -163,9 +164,20 @@ async def test_a_commit_at_github_is_deployed_again_by_the_id_that_the_list_show
 ) -> None:
     monkeypatch.setenv(sources.GITHUB_API, "http://127.0.0.1:1")
     commit = "8d1e4c6a" * 5
-    await system.start_agent("h-1", "hub")
+    await system.start_agent("hub-1", "hub")
     create = ("create", "--group", "hub", "--application", "web", "--github", "a/b", "--commit")
     assert [(await run_json(system, *create, digits))["revision"] for digits in (commit, commit[:8])] == [commit] * 2
+
+
+async def test_a_directory_has_the_name_of_its_commit_only_without_changes(system: System, tmp_path: Path) -> None:
+    await system.start_agent("copy-1", "copies")
+    directory = write_files(tmp_path / "copy", hooks(AfterInstall="true") | {".gitignore": "dist\n"})
+    commit = "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a && git rev-parse HEAD"
+    head = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", commit], cwd=directory, text=True)
+    create = ("create", "--group", "copies", "--application", "web", "--directory", str(directory))
+    assert (await run_json(system, *create))["revision"] == head.strip()
+    (directory / "dist").write_text("built")
+    assert (await run_json(system, *create))["revision"] != head.strip()
 
 
 async def test_a_stopped_deployment_ends_its_script_and_the_next_one_begins(system: System, tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ async def describe_outcome(world: World, pipeline: str) -> tuple[str, str]:
         texts += [chunk.decode() async for chunk in logs.follow(process, run.id)]
     names = []
     for request in await world.harness.emitted(DeploymentRequested):
-        if execution.run(request.deployment_id):
+        if execution.find_deployment_run(request.deployment_id):
             content = await process.objects.get(build_deployment_owner(request.deployment_id), request.artifact)
             with tarfile.open(fileobj=io.BytesIO(content)) as archive:
                 names += [member.name for member in archive if not member.isdir()]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.support.pages import ROOT
 
 from sixfold_events import Event
-from sixfold_events.types.deploy import DeploymentStopRequested
+from sixfold_events.types.deploy import DeploymentStopRequested, derive_deployment_id
 from sixfold_events.types.git import CommitStatusPosted
 from sixfold_events.types.pipeline import (
     ActionReported,
@@ -377,7 +377,9 @@ def test_each_run_has_a_timer_until_it_ends_and_a_deployment_whose_time_is_over_
     assert isinstance(timeout_report, ActionReported)
     line.send(timeout_report)
     assert (at_ms, line.state(), any(line.machine.timers.values())) == (5 * 86_400_000, "Failed deploy", False)
-    assert [event.deployment_id for event in line.emitted(DeploymentStopRequested)] == [line.run(1, "ship").id]
+    assert [event.deployment_id for event in line.emitted(DeploymentStopRequested)] == [
+        derive_deployment_id(line.run(1, "ship").id)
+    ]
 
 
 def test_variables_reach_later_actions_and_commands_get_them_only_through_the_environment() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import io
+import re
 import tarfile
 from typing import Any
 
@@ -117,6 +118,7 @@ async def test_the_default_branch_is_deployed_as_it_is_and_only_once(harness: Ha
         )
     ) as packed:
         assert (request.revision, sorted(packed.getnames())) == (commit, ["README.md", "page", "pipeline.yaml"])
+    assert re.fullmatch("d-[A-Z0-9]{9}", request.deployment_id), "hooks and the API expect the form of AWS"
     fields = {name: getattr(request, name) for name in ("deployment_id", "application", "group", "revision", "creator")}
     rollback = fields | {"creator": f"rollback:{request.deployment_id}", "deployment_id": "r"}
     await harness.publish(DeploymentFinished(**rollback, status="Failed", reason="not of this execution"))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
-from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, Step, derive_deployment_id
 from sixfold_events.unique_ids import DeploymentGroupId
 from sixfold_functions.aws.members import check_exclusive
 from sixfold_functions.aws.operation import Access, Operation, Result
@@ -62,7 +62,7 @@ async def _create(request: Request) -> Result:
     group = request.require_group(*names)
     await _check_options(request, group)
     # A client repeats the call if the response is lost. All attempts have this id, so only one deploys.
-    deployment_id = model.derive_deployment_id(request.call.derive_idempotency_key())
+    deployment_id = derive_deployment_id(request.call.derive_idempotency_key())
     history = await client.read_history(process)
     if deployment_id in history.deployments:
         return {"deploymentId": deployment_id}
@@ -227,7 +227,7 @@ async def _authorize_deployment(
     request: Request, history: client.History, deployment_id: str
 ) -> DeploymentChanged | None:
     """Returns a deployment, after checking the caller's permission. Returns None for a valid but unknown id."""
-    deployment = history.deployments.get(deployment_id)  # ids from pipelines do not match `_ID`
+    deployment = history.deployments.get(deployment_id)  # the id in a published request need not match `_ID`
     names = ("*", "*") if deployment is None else _get_current_names(request, deployment)
     label = f"the deployment group of deployment {deployment_id[:ECHO_CHARS_MAX]}, if there is one"
     await request.authorize_group(*names, shown_as=label)

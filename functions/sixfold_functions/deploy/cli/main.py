@@ -19,7 +19,7 @@ from sixfold.cli import base, output
 from sixfold.cli.command import Result, command, table
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.process import Process
-from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, derive_deployment_id
 from sixfold_functions.deploy import catalog, client, model, plan
 from sixfold_functions.deploy.cli import alarms, groups, instances, shared, traffic
 from sixfold_functions.deploy.cli.progress import (
@@ -83,7 +83,7 @@ async def create(
 
     Example:  sixfold deploy create --group production --application web --directory examples/05-web-service --wait
     """
-    from sixfold_functions.deploy.api import service
+    from sixfold_functions.deploy.api import revisions, service
     from sixfold_functions.deploy.api.local import deployments
 
     if sum(map(bool, (directory, repository, github, s3))) != 1:
@@ -98,11 +98,11 @@ async def create(
     options: dict[str, Any] = {"sha256": sha256} if sha256 else {}
     if replace_with:
         options["targetInstances"] = {"autoScalingGroups": [replace_with]}
-    artifact, name = "", commit or sha256 or "s3"
-    deployment_id = model.derive_deployment_id(secrets.token_hex())
+    artifact, name = "", commit or sha256 or revisions.format_revision_name(location)
+    deployment_id = derive_deployment_id(secrets.token_hex())
     if directory:
         artifact = await _store_directory(process, deployment_id, directory)
-        name = _read_head_commit(directory) or artifact[:40]
+        name = _read_clean_commit(directory) or artifact[:40]
     elif repository:
         artifact, name = await _store_commit(process, deployment_id, repository, commit or "HEAD")
     request = DeploymentRequested(
@@ -167,12 +167,15 @@ async def _store_commit(process: Process, deployment_id: str, repository: str, r
         return await _store_directory(process, deployment_id, Path(directory) / "copy"), commit
 
 
-def _read_head_commit(directory: Path) -> str:
-    """Returns the commit that is checked out in `directory`; empty if there is none."""
+def _read_clean_commit(directory: Path) -> str:
+    """Returns the commit that has exactly the files of `directory`; empty if that is not the one checked out."""
+
+    def run_git(*arguments: str) -> str:
+        return subprocess.check_output(["git", "-C", directory, *arguments], text=True, stderr=subprocess.DEVNULL)
+
     try:
-        return subprocess.check_output(
-            ["git", "-C", str(directory), "rev-parse", "--verify", "HEAD"], text=True, stderr=subprocess.DEVNULL
-        ).strip()
+        has_changes = run_git("status", "--porcelain", "--ignored", "--untracked-files=normal", "--", ".")
+        return "" if has_changes else run_git("rev-parse", "--verify", "HEAD").strip()
     except (OSError, subprocess.CalledProcessError):
         return ""
 

@@ -7,7 +7,7 @@ import secrets
 from msgspec.structs import replace
 
 from sixfold.errors import UsageError
-from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested
+from sixfold_events.types.deploy import DeploymentChanged, DeploymentRequested, derive_deployment_id
 from sixfold_functions.aws.operation import Access, local_operation
 from sixfold_functions.deploy import client, model
 from sixfold_functions.deploy.api import configs, deployments
@@ -82,7 +82,7 @@ async def roll_back(request: Request, *, deployment_id: str) -> DeploymentChange
     fields = {name: getattr(good[0], name) for name in DeploymentRequested.__struct_fields__}
     rollback = replace(
         DeploymentRequested(**fields),
-        deployment_id=model.derive_deployment_id(secrets.token_hex()),
+        deployment_id=derive_deployment_id(secrets.token_hex()),
         application=request.catalog.applications[group.application_id].name,
         group=group.name,
         creator="user",
