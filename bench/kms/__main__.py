@@ -91,7 +91,7 @@ async def main() -> int:
     }
     for name, value in outcome.values.items():
         bar = BARS.get(name)
-        verdict = "" if bar is None or value is None else "holds" if bar.is_met(value) else "MISSED"
+        verdict = "" if bar is None or value is None else bar.format_verdict(value)
         print(f"{name:14} {'null' if value is None else f'{value:,.4g}':>10}   {bar or ''!s:10} {verdict}".rstrip())
     print(json.dumps(outcome.report()))
     return 1 if outcome.missing else 0

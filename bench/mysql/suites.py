@@ -95,7 +95,12 @@ def _pytest(source: Path, report: Path, *args: str) -> Outcomes:
         # The name of a class ends with the server's version, which has another suffix if it writes a binlog.
         name = f"{case.get('classname', '').partition('+')[0]}::{case.get('name')}"
         failures = [f"failed: {element.get('message')}" for element in case if element.tag in ("failure", "error")]
-        outcomes[name] = failures[0] if failures else "passed" if case.find("skipped") is None else "skipped"
+        if failures:
+            outcomes[name] = failures[0]
+        elif case.find("skipped") is None:
+            outcomes[name] = "passed"
+        else:
+            outcomes[name] = "skipped"
     return outcomes
 
 

@@ -27,6 +27,10 @@ class Bar(NamedTuple):
         """Whether `value` is within it."""
         return _HOLDS[self.sign](value, self.limit)
 
+    def format_verdict(self, value: float) -> str:
+        """Returns the word for `value` in a table of results."""
+        return "holds" if self.is_met(value) else "MISSED"
+
 
 BARS: dict[str, Bar] = {
     "append_p50_ms_1": Bar("<", 12),
@@ -52,7 +56,7 @@ def table(values: Mapping[str, float | None]) -> list[str]:
     for name, value in values.items():
         bar = BARS.get(name)
         text = "null" if value is None else f"{value:.4g}"
-        verdict = "" if bar is None or value is None else "holds" if bar.is_met(value) else "MISSED"
+        verdict = "" if bar is None or value is None else bar.format_verdict(value)
         lines.append(f"{name:28} {text:>10}   {bar or ''!s:10} {verdict}".rstrip())
     return lines
 
@@ -61,5 +65,5 @@ def print_beside_bars(results: Mapping[str, float], bars: Mapping[str, Bar]) -> 
     """Prints a line for each result, with its bar and whether it holds."""
     for name, value in results.items():
         bar = bars.get(name)
-        verdict = "" if bar is None else "holds" if bar.is_met(value) else "MISSED"
+        verdict = "" if bar is None else bar.format_verdict(value)
         print(f"{name:54} {value:>10,.6g}   {bar or ''!s:10} {verdict}".rstrip(), flush=True)

@@ -227,7 +227,9 @@ def _describe_retention(spec: TopicSpec) -> str:
     if spec.retention_ms is None:
         return "forever"
     hours = spec.retention_ms // 3_600_000
-    return f"{hours // 24} days" if hours > 48 else f"{hours} hours" if hours > 1 else "1 hour"
+    if hours > 48:
+        return f"{hours // 24} days"
+    return f"{hours} hours" if hours > 1 else "1 hour"
 
 
 # Metrics.

@@ -200,7 +200,8 @@ def _normalize(schema: Any, enclosing: str) -> Any:
         # {"type": {"type": …}}: merge the outer attributes into the inner type.
         inner = _normalize(schema["type"], enclosing)
         extra = {name: schema[name] for name in sorted(schema) if name != "type"}
-        return {**(inner if isinstance(inner, dict) else {"type": inner}), **extra} if extra else inner
+        attributes = inner if isinstance(inner, dict) else {"type": inner}
+        return {**attributes, **extra} if extra else inner
     if len(schema) == 1:
         return _normalize(schema["type"], enclosing)
     normalized: dict[str, Any] = {}

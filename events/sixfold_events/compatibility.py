@@ -80,7 +80,8 @@ def expand_names(schema: Any, enclosing: str = "") -> Any:
     if not isinstance(kind, str):
         inner = expand_names(kind, enclosing)
         logical = {name: schema[name] for name in _LOGICAL if name in schema}
-        return {**(inner if isinstance(inner, dict) else {"type": inner}), **logical} if logical else inner
+        attributes = inner if isinstance(inner, dict) else {"type": inner}
+        return {**attributes, **logical} if logical else inner
     expanded = dict(schema)
     inside = enclosing
     if kind in NAMED_TYPES:

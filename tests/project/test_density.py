@@ -27,6 +27,7 @@ def is_nested_conditional(node: ast.AST) -> bool:
 
 RULES = {
     is_parallel_assignment: "assign each value in a statement of its own",
+    is_nested_conditional: "use an if statement, or name the inner value",
 }
 
 

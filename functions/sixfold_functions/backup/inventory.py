@@ -67,5 +67,10 @@ def sort_for_reading(directory: str, names: set[str]) -> list[str]:
     if _BUILD.fullmatch(directory) and "result.json" not in names:
         return []
     # These may be created after the directory was listed, and before the refs are read.
-    late = {"packed-refs"} if _REPOSITORY.fullmatch(directory) else set() if directory else {"artifacts"}
+    if _REPOSITORY.fullmatch(directory):
+        late = {"packed-refs"}
+    elif directory:
+        late = set()
+    else:
+        late = {"artifacts"}
     return sorted(names | late, key=lambda name: (_RANKS.get(name, 0), name))

@@ -41,8 +41,13 @@ def find_bulk_updates(updates: Sequence[RefUpdate], default_ref: str) -> set[Ref
 def to_version_key(name: str) -> list[tuple[int, int, str]]:
     """Returns a sort key by which `v1.9` < `v1.10-rc1` < `v1.10` < `v1.10.1`."""
     parts = re.findall(r"[0-9]+|~|[^0-9~]+", _PRERELEASE.sub("~", name))  # no ref has a tilde
-    key = [(2, int(part), "") if "0" <= part[0] <= "9" else (-1 if part == "~" else 1, 0, part) for part in parts]
-    return [*key, (0, 0, "")]
+    return [*map(_to_part_key, parts), (0, 0, "")]
+
+
+def _to_part_key(part: str) -> tuple[int, int, str]:
+    if "0" <= part[0] <= "9":
+        return 2, int(part), ""
+    return -1 if part == "~" else 1, 0, part
 
 
 async def sort_oldest_first(

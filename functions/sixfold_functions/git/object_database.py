@@ -324,7 +324,9 @@ class ObjectDatabase:
 def _normalize_mode(mode: int) -> int:
     """Converts a file mode to one of git's standard modes. Old trees can have other modes, such as 100664."""
     kind = mode & 0o170000
-    return kind if kind != 0o100000 else EXECUTABLE if mode & 0o100 else FILE
+    if kind != 0o100000:
+        return kind
+    return EXECUTABLE if mode & 0o100 else FILE
 
 
 def _parse_commit(oid: str, content: bytes) -> Commit:

@@ -174,6 +174,12 @@ async def _load_pulls(view: View, repository: str = "") -> Sequence[PullRequest]
     return view.limit(visible_pulls, PULLS_MAX, "pull requests, open ones first,")
 
 
+def _render_state(*, is_open: bool, is_merged: bool) -> blocks.Status:
+    if is_open:
+        return blocks.status("open")
+    return blocks.status("merged" if is_merged else "closed")
+
+
 def _link_pull(pull: PullRequest) -> Link:
     return link(f"#{pull.id} {pull.title}", "pull-requests", id=pull.id)
 
@@ -186,7 +192,7 @@ def _render_pulls_table(pulls: Sequence[PullRequest]) -> Table:
     rows = [
         (
             _link_pull(pull),
-            blocks.status("open" if pull.is_open else "merged" if pull.merged else "closed"),
+            _render_state(is_open=pull.is_open, is_merged=bool(pull.merged)),
             pull.repository,
             _format_branches(pull.source_ref, pull.destination_ref),
             _format_principal(pull.author.arn),
@@ -248,7 +254,7 @@ async def _render_pull_requests(view: View) -> Page:
         if is_open
         else []
     )
-    state = blocks.status("open" if is_open else "merged" if target["mergeMetadata"]["isMerged"] else "closed")
+    state = _render_state(is_open=is_open, is_merged=target["mergeMetadata"]["isMerged"])
     trail = [link("Pull requests", "pull-requests")]
     # No automatic reload: after a push, the buttons would act on a commit that the reviewer has not read.
     return Page(f"#{number} {pull['title']}", page_blocks, state, trail, actions=actions, refresh_s=None)

@@ -9,6 +9,7 @@ from sixfold_functions.git import catalog, client, object_database
 from sixfold_functions.git.maintenance import open_maintenance
 from sixfold_functions.git.review import protection
 from sixfold_functions.git.storage import command, packing
+from sixfold_functions.git.transport.pkt_line import classify_change
 from sixfold_functions.iam import client as iam
 
 
@@ -59,7 +60,7 @@ async def update(
     principal = call.call.principal
     repositories = client.open_repositories(process)
     path = repositories.path(repository)
-    change = change or ("create" if old == NO_COMMIT else "delete" if new == NO_COMMIT else "update")
+    change = change or classify_change(old, new)
     actor = f"{principal.kind}:{principal.name}" if principal else ""
     environment = command.build_serving_environment(
         path, repositories.settings, pusher=actor, pusher_id=iam.get_principal_id(principal)

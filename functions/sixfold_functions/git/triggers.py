@@ -20,6 +20,7 @@ from sixfold.gateway.aws.account import ACCOUNT
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.git.catalog import Trigger
+from sixfold_functions.git.transport.pkt_line import classify_change
 
 _ARN = re.compile(
     rf"arn:aws[a-z-]*:(?:sns:(?P<topic_region>[a-z0-9-]{{1,32}}):{ACCOUNT}:(?P<topic>[\w-]{{1,200}})"
@@ -53,7 +54,7 @@ def parse_destination(arn: str) -> Destination | None:
 
 def is_fired(trigger: Trigger, push: GitPushed) -> bool:
     """Returns whether a ref change fires a trigger. A trigger without branches watches all branches and tags."""
-    kind = "create" if push.old == NO_COMMIT else "delete" if push.new == NO_COMMIT else "update"
+    kind = classify_change(push.old, push.new)
     refs = [f"refs/heads/{branch.removeprefix('refs/heads/')}" for branch in trigger.branches]
     is_watched = push.ref in refs if refs else push.ref.startswith(("refs/heads/", "refs/tags/"))
     return is_watched and not push.is_bulk and not {"all", f"{kind}Reference"}.isdisjoint(trigger.events)
@@ -79,7 +80,8 @@ async def deliver(
     assert destination is not None, "PutRepositoryTriggers has checked it"
     event_id = str(uuid.uuid5(uuid.NAMESPACE_URL, f"{cause}/{trigger.name}"))
     pushed_at = datetime.datetime.fromtimestamp(push.pushed_at_ms / 1000, datetime.UTC)
-    marks = {"created": True} if push.old == NO_COMMIT else {"deleted": True} if push.new == NO_COMMIT else {}
+    kind = classify_change(push.old, push.new)
+    marks = {} if kind == "update" else {f"{kind}d": True}
     reference = {"commit": push.old if push.new == NO_COMMIT else push.new, "ref": push.ref, **marks}
     record = {
         "awsRegion": destination.region,

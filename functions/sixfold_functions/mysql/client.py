@@ -87,6 +87,12 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
         volume, servers = await asyncio.gather(client.status(), load_server_reports(process, database))
     primary = find_primary(servers)
     address = database.external or database
+    if not database.external:
+        problem = ""
+    elif primary:
+        problem = primary.message
+    else:
+        problem = "no recorder runs, so commits wait"
     return DatabaseStatus(
         name=database.name,
         host=address.host,
@@ -96,7 +102,7 @@ async def status(process: Process, database: DatabaseDefined) -> DatabaseStatus:
         servers=servers,
         volume=volume,
         external=database.external is not None,
-        problem="" if not database.external else primary.message if primary else "no recorder runs, so commits wait",
+        problem=problem,
         backup_check=await topics.load_last_check(process, database.volume),
     )
 

@@ -96,7 +96,14 @@ def build_check(name: str, is_met: bool, actual: str, reason: str, fix: str, *, 
 
     Otherwise the state is "failed", or only "warning" if `required` is False.
     """
-    return Check(name, "ok" if is_met else "failed" if required else "warning", actual, reason, "" if is_met else fix)
+    state: Literal["ok", "warning", "failed"]
+    if is_met:
+        state = "ok"
+    elif required:
+        state = "failed"
+    else:
+        state = "warning"
+    return Check(name, state, actual, reason, "" if is_met else fix)
 
 
 class ServerState(NamedTuple):

@@ -29,7 +29,12 @@ async def build_requests(process: Process, change: triggers.Change, event_id: st
     commits = None
     if isinstance(change, PullRequestChanged):
         ref = f"refs/pull/{change.pull_request_id}/head"
-        outcome = "updated" if change.change == "UPDATED" else "merged" if change.merged_commit else "closed"
+        if change.change == "UPDATED":
+            outcome = "updated"
+        elif change.merged_commit:
+            outcome = "merged"
+        else:
+            outcome = "closed"
         reason = f"pull request {change.pull_request_id} was {outcome}"
     elif change.new == NO_COMMIT:
         ref = change.ref

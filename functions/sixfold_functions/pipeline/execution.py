@@ -253,7 +253,9 @@ class PipelineStateMachine:
         if result == "SKIP":
             execution.reason = ""
             return _get_exit_cause(execution, Cause.SKIPPED)
-        return None if result is None else Cause.NOT_PASSED if result else Cause.PASSED
+        if result is None:
+            return None
+        return Cause.NOT_PASSED if result else Cause.PASSED
 
     def _run(self, execution: Execution) -> Cause | None:
         stage = execution.stage
@@ -275,7 +277,9 @@ class PipelineStateMachine:
         result = self._check(execution, ON_SUCCESS)
         if result == "ROLLBACK":
             self._roll_back(execution)
-        return None if result is None else Cause.NOT_PASSED if result else _get_exit_cause(execution, Cause.PASSED)
+        if result is None:
+            return None
+        return Cause.NOT_PASSED if result else _get_exit_cause(execution, Cause.PASSED)
 
     def _recover(self, execution: Execution) -> Cause | None:
         declared = execution.stage.get_conditions(ON_FAILURE)
@@ -473,7 +477,12 @@ class PipelineStateMachine:
         self._announce(execution, execution.stage.name)
 
     def _announce(self, execution: Execution, stage: str = "", run: Run | None = None) -> None:
-        status = run.status if run else execution.stages[stage].status if stage else execution.status
+        if run:
+            status = run.status
+        elif stage:
+            status = execution.stages[stage].status
+        else:
+            status = execution.status
         self.events.append(
             PipelineProgressed(
                 pipeline=execution.pipeline,

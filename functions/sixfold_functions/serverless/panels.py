@@ -61,7 +61,9 @@ _STATES = {
 
 
 def _format_version(number: int | None) -> str:
-    return "" if number is None else "$LATEST" if number == LATEST else f"version {number}"
+    if number is None:
+        return ""
+    return "$LATEST" if number == LATEST else f"version {number}"
 
 
 def _link_application(name: str) -> Link:
@@ -174,10 +176,11 @@ async def _render_list(view: View, catalog: Catalog) -> Page:
         functions = await _list_functions(view, application.name)
         releases = changes.list_releases(catalog, application.name)
         is_lambda = application.kind == "lambda"
+        version = _format_version(alias.number if alias else None)
         rows.append(
             (
                 _link_application(application.name),
-                "Lambda's API" if is_lambda else _format_version(alias.number if alias else None),
+                "Lambda's API" if is_lambda else version,
                 [*_summarize_health(functions, await _read_health(view, application))]
                 or ("no mapping" if is_lambda else None),
                 "on demand" if is_lambda else sum(len(function.workers) for function in functions),

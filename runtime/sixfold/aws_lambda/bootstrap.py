@@ -124,7 +124,9 @@ def _encode_scalar(value: float | None) -> str:
         return int.__repr__(value)
     if math.isfinite(value):
         return float.__repr__(value)
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 # The second argument of a handler. Source: AWS Lambda Developer Guide, "context object in Python".

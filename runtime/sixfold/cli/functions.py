@@ -78,12 +78,18 @@ def render_table(functions: Iterable[FunctionStatus]) -> Table:
     table.add_column("Breaker")
     table.add_column("Process")
     for function in functions:
+        if function.age_s is None:
+            age = "?"
+        elif function.age_s:
+            age = format_duration(function.age_s)
+        else:
+            age = ""
         table.add_row(
             escape(function.name),
             _format_status(function),
             f"{function.records_per_s:,.1f}" if function.records_per_s else "",
             "?" if function.lag is None else f"{function.lag:,}",
-            "?" if function.age_s is None else format_duration(function.age_s) if function.age_s else "",
+            age,
             format_duration(function.p50_s),
             format_duration(function.p99_s),
             _format_count(function.attempts),

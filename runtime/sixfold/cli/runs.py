@@ -84,7 +84,8 @@ async def list_runs(
         "Started": lambda entry: clocks.format_second(entry["started_ms"]),
         "Detail": lambda entry: _shorten(entry["summary"]),
     }
-    views: list[View] = [table(entries, columns) if entries else "no runs" if names else "no workflow has run here"]
+    empty_text = "no runs" if names else "no workflow has run here"
+    views: list[View] = [table(entries, columns) if entries else empty_text]
     next_page = "{workflow}/{id}".format(**entries[-1]) if len(runs) > limit else None
     if next_page:
         views.append(f"there are more; for the next page, add --after {shlex.quote(next_page)}")

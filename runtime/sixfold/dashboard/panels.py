@@ -348,20 +348,17 @@ def _build_graph(
             f"lag {status.lag or 0:,}",
             *(["at its rate limit"] if status.rate_limited else []),
         ]
-        parts += (
-            [f"{_format_count(letters)} dead"]
-            if letters
-            else [f"{status.retrying:,} to retry"]
-            if status.retrying
-            else []
-        )
-        tone = (
-            "bad"
-            if letters
-            else "warning"
-            if status.retrying and status.is_healthy
-            else blocks.status(status.status).tone
-        )
+        if letters:
+            parts.append(f"{_format_count(letters)} dead")
+        elif status.retrying:
+            parts.append(f"{status.retrying:,} to retry")
+        tone: blocks.Tone
+        if letters:
+            tone = "bad"
+        elif status.retrying and status.is_healthy:
+            tone = "warning"
+        else:
+            tone = blocks.status(status.status).tone
         edges += [(topics.index(name), len(nodes), bool(status.records_per_s)) for name in entry.consumes]
         edges += [(len(nodes), topics.index(name), bool(status.records_per_s)) for name in entry.emits]
         nodes.append(blocks.Node(_link_to_function(status.name), " · ".join(parts), tone))

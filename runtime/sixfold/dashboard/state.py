@@ -60,7 +60,12 @@ async def _render_table(
     except (row_codec.RowTypeError, errors.UsageError) as error:
         return [Note(str(error), "warning")]
     cells = [(shorten(row.key), records.format_code(row.value), row.partition) for row in page.rows]
-    empty = "No row that was read matches." if text else "No key begins with this text." if prefix else "No rows."
+    if text:
+        empty = "No row that was read matches."
+    elif prefix:
+        empty = "No key begins with this text."
+    else:
+        empty = "No rows."
     table = Table(f"{info.kind.capitalize()} {info.name}", ("Key", "Value", "Partition"), cells, empty)
     if page.next_after is None:
         return [table]

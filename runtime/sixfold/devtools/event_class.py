@@ -227,13 +227,9 @@ def _to_class_name(name: str) -> str:
 def _to_field_name(name: str) -> str:
     """The Python name of a field: `orderId` becomes `order_id`."""
     field_name = "_".join(word.lower() for word in _WORD_PATTERN.findall(name)) or "field"
-    return (
-        f"{field_name}_"
-        if keyword.iskeyword(field_name)
-        else f"n{field_name}"
-        if field_name[0].isdigit()
-        else field_name
-    )
+    if keyword.iskeyword(field_name):
+        return f"{field_name}_"
+    return f"n{field_name}" if field_name[0].isdigit() else field_name
 
 
 def _to_camel_case(name: str) -> str:

@@ -266,7 +266,12 @@ def convert_to_zip(source: Path, target: Path) -> None:
             if position != last_positions[name]:
                 continue
             entry = zipfile.ZipInfo(f"{name}/" if member.isdir() else name)
-            kind = stat.S_IFDIR if member.isdir() else stat.S_IFLNK if member.issym() else stat.S_IFREG
+            if member.isdir():
+                kind = stat.S_IFDIR
+            elif member.issym():
+                kind = stat.S_IFLNK
+            else:
+                kind = stat.S_IFREG
             entry.external_attr = (kind | (MODE_MASK if member.issym() else member.mode & MODE_MASK)) << 16
             if member.isreg():
                 entry.compress_type = zipfile.ZIP_DEFLATED

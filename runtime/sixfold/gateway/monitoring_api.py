@@ -160,8 +160,14 @@ class MonitoringApi:
                 processes = {process.name: process.state for process in statuses}
                 are_all_running = all(state == "running" for state in processes.values())
                 self._problems = await self._find_problems()
+                if not up:
+                    status = "down"
+                elif are_all_running and not self._problems:
+                    status = "ok"
+                else:
+                    status = "degraded"
                 health = Health(
-                    status="down" if not up else "ok" if are_all_running and not self._problems else "degraded",
+                    status=status,
                     bus="up" if up else "down",
                     processes=processes,
                 )

@@ -56,7 +56,13 @@ def describe_retention(spec: TopicSpec) -> str:
     limits = []
     if spec.retention_ms is not None:
         hours = spec.retention_ms / 3_600_000
-        limits.append(f"{hours / 24:g} days" if hours > 48 else "1 hour" if hours == 1 else f"{hours:g} hours")
+        if hours > 48:
+            retention = f"{hours / 24:g} days"
+        elif hours == 1:
+            retention = "1 hour"
+        else:
+            retention = f"{hours:g} hours"
+        limits.append(retention)
     if spec.retention_bytes is not None:
         limits.append(f"up to {spec.retention_bytes / 1e6:,.0f} MB in each partition")
     return ", ".join(limits) or "forever"

@@ -160,10 +160,16 @@ def _matches(name: str, prefix: str) -> bool:
 def _build_spec(settings: Settings, service: Service, options: Mapping[str, str]) -> ProcessSpec:
     args = [word for option, value in options.items() for word in (f"--{option}", value)]
     program = (*_build_run_prefix(settings, bus=service.bus), service.name)
+    if service.outside_home:
+        stage = -1
+    elif service.starts_last:
+        stage = 1
+    else:
+        stage = 0
     return ProcessSpec(
         name=format_instance_name(service, options),
         command=(*program, *args),
-        stage=-1 if service.outside_home else 1 if service.starts_last else 0,
+        stage=stage,
         stops_after=service.stops_after,
     )
 

@@ -126,7 +126,12 @@ def compare(operator: str, value: str, expected: str, context: Context) -> bool:
             right_ = read(expected)
             if left_ is None or right_ is None:
                 return False
-            order = "Equals" if left_ == right_ else "LessThan" if left_ < right_ else "GreaterThan"
+            if left_ == right_:
+                order = "Equals"
+            elif left_ < right_:
+                order = "LessThan"
+            else:
+                order = "GreaterThan"
             return order in operator
     raise AssertionError(operator)
 
@@ -164,7 +169,14 @@ def expand(text: str, context: Context) -> list[tuple[str, bool]] | None:
     inside, after = rest.split("}", 1)
     name, _, default = inside.partition(", ")
     values = [value for key in context if key.lower() == name.lower() for value in context[key]]
-    value = inside if inside in "*?$" else values[0] if len(values) == 1 else default.strip("'") if default else None
+    if inside in "*?$":
+        value = inside
+    elif len(values) == 1:
+        value = values[0]
+    elif default:
+        value = default.strip("'")
+    else:
+        value = None
     others = expand(after, context)
     if value is None or others is None:
         return None

@@ -20,13 +20,15 @@ def batch(first: int, last: int, *, epoch: int = E1, origin: int = 0, back: int 
           points: list[int] | None = None, low: int = 0) -> VolumeRedoBatch:  # fmt: skip
     """Records `first` to `last`; their payloads say LSN and origin."""
     origin = origin or epoch
+    if back is None:
+        back = origin if first > 1 else 0
     return VolumeRedoBatch(
         volume="default",
         epoch=epoch,
         origin_epoch=origin,
         first_lsn=first,
         backlink_lsn=first - 1,
-        backlink_epoch=(origin if first > 1 else 0) if back is None else back,
+        backlink_epoch=back,
         payloads=[f"{lsn}@{epochs.get_counter(origin)}".encode() for lsn in range(first, last + 1)],
         consistency_points=[last] if points is None else points,
         durable_lsn=vdl,

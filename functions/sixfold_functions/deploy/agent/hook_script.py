@@ -238,7 +238,12 @@ def _check_access(script: Path, name: str, uid: int, groups: Sequence[int]) -> N
     """Raises ScriptError if a mode keeps the user from reading the script by its absolute path."""
     for path in (*reversed(script.parents), script):
         status = path.stat()
-        shift = 6 if status.st_uid == uid else 3 if status.st_gid in groups else 0
+        if status.st_uid == uid:
+            shift = 6
+        elif status.st_gid in groups:
+            shift = 3
+        else:
+            shift = 0
         if not status.st_mode >> shift & (os.R_OK if path == script else os.X_OK):
             raise ScriptError(
                 "ScriptNotExecutable",

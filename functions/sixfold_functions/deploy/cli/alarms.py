@@ -99,9 +99,15 @@ async def _get_existing(process: Process, name: str) -> Alarm:
 
 async def _to_row(process: Process, alarm: Alarm) -> dict[str, str]:
     state = await alarms.evaluate(process, alarm)
+    if state.failed:
+        label = "unreadable"
+    elif state.value == alarms.ALARM:
+        label = "on"
+    else:
+        label = "off"
     return {
         "alarm": alarm.name,
-        "state": "unreadable" if state.failed else "on" if state.value == alarms.ALARM else "off",
+        "state": label,
         "reason": state.reason,
         "prometheus": alarm.prometheus.url if alarm.prometheus else "",
         "query": alarm.prometheus.query if alarm.prometheus else "",

@@ -100,4 +100,5 @@ def _read(member: tarfile.TarInfo, open_content: Callable[[], IO[bytes]]) -> byt
 
 def _format_sample(names: set[str]) -> str:
     sample = sorted(names)[:5]
-    return ", ".join(sample) + (" …" if len(names) > len(sample) else "") if sample else "nothing"
+    ellipsis = " …" if len(names) > len(sample) else ""
+    return ", ".join(sample) + ellipsis if sample else "nothing"

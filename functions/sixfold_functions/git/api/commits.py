@@ -201,11 +201,18 @@ def _get_differences(request: CodeCommitRequest, objects: ObjectDatabase) -> Res
         {
             "beforeBlob": _format_blob(change.before, before_path, change.path),
             "afterBlob": _format_blob(change.after, after_path, change.path),
-            "changeType": "A" if change.before is None else "D" if change.after is None else "M",
+            "changeType": format_change_type(change.before, change.after),
         }
         for change in page["changes"]
     ]
     return {**page, "differences": differences}
+
+
+def format_change_type(before: TreeEntry | None, after: TreeEntry | None) -> str:
+    """Returns CodeCommit's letter for an added, deleted or modified file."""
+    if before is None:
+        return "A"
+    return "D" if after is None else "M"
 
 
 def _format_blob(entry: TreeEntry | None, directory: str, path: str) -> Result | None:

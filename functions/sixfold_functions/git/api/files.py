@@ -123,7 +123,12 @@ def _create_commit(parameters: Mapping[str, Any], objects: ObjectDatabase, tree:
     for path, entry in planned.items():
         previous = _get_file_to_replace(tree, path)
         if entry != previous and (listed_entry := entry or previous):
-            member = "filesDeleted" if entry is None else "filesAdded" if previous is None else "filesUpdated"
+            if entry is None:
+                member = "filesDeleted"
+            elif previous is None:
+                member = "filesAdded"
+            else:
+                member = "filesUpdated"
             lists[member].append(
                 {"absolutePath": path, "blobId": listed_entry.oid, "fileMode": MODE_NAMES[listed_entry.mode]}
             )

@@ -412,7 +412,7 @@ def _build_conflict_metadata(objects: ObjectDatabase, result: Merge, file: Confl
         "contentConflict": is_content_conflict,
         "fileModeConflict": is_conflict and merge.has_mode_conflict(file),
         "objectTypeConflict": is_conflict and is_type_conflict,
-        "mergeOperations": {side: "D" if not entry else "M" if file.base else "A" for side, entry in changed.items()},
+        "mergeOperations": {side: commits.format_change_type(file.base, entry) for side, entry in changed.items()},
     }
 
 

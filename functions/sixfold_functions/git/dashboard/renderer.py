@@ -154,7 +154,12 @@ class _Converter:
         path = posixpath.normpath(posixpath.join(directory, unquote(url.path).lstrip("/")))
         if url.scheme or url.netloc or path.partition("/")[0] == "..":
             return None
-        file = self._job.path if not url.path else "" if path == "." else path
+        if not url.path:
+            file = self._job.path
+        elif path == ".":
+            file = ""
+        else:
+            file = path
         return link("", self._job.root.panel, **self._job.root.query, file=file, at=unquote(url.fragment))
 
     def _create_anchor(self, heading: str) -> str:

@@ -10,10 +10,11 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Literal
 
+from sixfold_events.types.git import NO_COMMIT
+
 FLUSH = b"0000"
 _COMMAND = re.compile(rb"([0-9a-f]{40}) ([0-9a-f]{40}) ([^\0\n]{1,4096})(?:\0([^\0]*))?")
 _SHALLOW = re.compile(rb"shallow [0-9a-f]{40}")
-_ZERO_ID = b"0" * 40
 DATA_BAND = 1
 PROGRESS_BAND = 2
 ERROR_BAND = 3
@@ -112,7 +113,7 @@ class PushCommands:
             self.options.append(line.decode(errors="replace"))
         elif match := _COMMAND.fullmatch(line):
             old, new, ref, capabilities = match.groups(b"")
-            change: RefChange = "delete" if new == _ZERO_ID else "create" if old == _ZERO_ID else "update"
+            change = classify_change(old.decode(), new.decode())
             self.changes.append((ref.decode(errors="surrogateescape"), change))
             if change != "delete":
                 self.tips[ref.decode(errors="surrogateescape")] = new.decode()
@@ -181,3 +182,10 @@ class ReportBuffer:
         if self.side_band:
             return encode_band(ERROR_BAND, message) + FLUSH
         return encode_packet(f"unpack {message}\n".encode()) + FLUSH
+
+
+def classify_change(old: str, new: str) -> RefChange:
+    """Returns what happens to a ref that moves from the commit `old` to `new`."""
+    if new == NO_COMMIT:
+        return "delete"
+    return "create" if old == NO_COMMIT else "update"

@@ -525,7 +525,12 @@ def _format_evaluation(
     verdict: document.Verdict, policies: list[tuple[str, Policy]], boundary: NamedPolicy | None, request: Request
 ) -> dict[str, Any]:
     findings = explain.evaluate_statements(policies, request)
-    decision = "allowed" if verdict.allowed else "explicitDeny" if verdict.explicit else "implicitDeny"
+    if verdict.allowed:
+        decision = "allowed"
+    elif verdict.explicit:
+        decision = "explicitDeny"
+    else:
+        decision = "implicitDeny"
     bounded: dict[str, Any] = {}
     if boundary is not None:
         limit = document.evaluate([boundary.policy], request)

@@ -335,7 +335,8 @@ def _verify_claims(issuer: Issuer, payload: Mapping[str, Any], now_s: float) -> 
     if not isinstance(subject, str) or not 0 < len(subject) <= TEXT_CHARS_MAX:
         raise _invalid_token_error(f"The token has no sub with 1 to {TEXT_CHARS_MAX} characters")
     jti = payload.get("jti")
-    once = (jti if isinstance(jti, str) else "") if issuer.once else None
+    token_id = jti if isinstance(jti, str) else ""
+    once = token_id if issuer.once else None
     return Identity(issuer.url, subject, audience, _extract_claims(payload), once)
 
 

@@ -282,14 +282,16 @@ class StsService:
     async def record_unknown_operation(self, call: UnknownOperation, error: AwsError) -> None:
         """Writes a call of an unknown STS operation to the audit trail. Raises AwsError if the write fails."""
         principal = call.principal
+        if principal is None:
+            principal_name = ""
+        elif principal.kind == "operator":
+            principal_name = principal.kind
+        else:
+            principal_name = f"{principal.kind}:{principal.name}"
         record = IamCallRecorded(
             call_id=call.request_id,
             action=call.operation or "Unknown",
-            principal=""
-            if principal is None
-            else principal.kind
-            if principal.kind == "operator"
-            else f"{principal.kind}:{principal.name}",
+            principal=principal_name,
             resource="",
             error_code=error.code,
             error_message=error.message,

@@ -372,11 +372,17 @@ def _to_json(explanation: Explanation) -> dict[str, Any]:
 def _render(explanation: Explanation) -> Group:
     table = Table("policy", "statement", "effect", "applies", "why not")
     for finding in explanation.findings:
+        if finding.depends_on:
+            applies = "maybe"
+        elif finding.applies:
+            applies = "yes"
+        else:
+            applies = "no"
         cells = (
             finding.source,
             finding.statement,
             finding.effect,
-            "maybe" if finding.depends_on else "yes" if finding.applies else "no",
+            applies,
             "; ".join(finding.misses),
         )
         table.add_row(*map(escape, cells))

@@ -92,7 +92,12 @@ def format_material(key: KeyChanged, version: str, *, is_missing_in_replica: boo
     """
     metadata = key_store.get_version_metadata(key, version)
     pending_state = PENDING_IMPORTS if is_missing_in_replica else PENDING
-    state = "CURRENT" if version == key.current_version else pending_state if metadata.waits else "NON_CURRENT"
+    if version == key.current_version:
+        state = "CURRENT"
+    elif metadata.waits:
+        state = pending_state
+    else:
+        state = "NON_CURRENT"
     description: dict[str, Any] = {
         "KeyId": key.key_id,
         "KeyMaterialId": to_material_id(version),

@@ -288,7 +288,12 @@ async def rotate(
             await accounts.check_user(session.primary, account)
             path = await _set_password(process, session, "ALTER", account, password_file)
             return await _render_login(session, account, path)
-    secret = keys.CERTIFICATES if certificates else accounts.REPLICA if user == accounts.REPLICA else accounts.ADMIN
+    if certificates:
+        secret = keys.CERTIFICATES
+    elif user == accounts.REPLICA:
+        secret = accounts.REPLICA
+    else:
+        secret = accounts.ADMIN
     if password_file:
         raise errors.UsageError("--password-file is for users of your own; this secret derives from the data key")
     if secret == accounts.ADMIN:

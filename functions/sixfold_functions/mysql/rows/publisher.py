@@ -457,7 +457,12 @@ def _decode_changes(
             try:
                 reader = tables.get_reader(table_map, tuple(pending_subscribers[name].subscription.period))
                 for before, after in reader.read_changes(event):
-                    op = envelope.CREATE if before is None else envelope.DELETE if after is None else envelope.UPDATE
+                    if before is None:
+                        op = envelope.CREATE
+                    elif after is None:
+                        op = envelope.DELETE
+                    else:
+                        op = envelope.UPDATE
                     yield name, (reader.table, op, before, after)
             except RowError as error:
                 yield name, error

@@ -267,7 +267,9 @@ def _select(value: object, step: re.Match[str]) -> list[object]:
     name = step[step.lastindex or 0]
     index = step[4]
     if isinstance(value, dict) and index is None:
-        return list(value.values()) if step.lastindex is None else [value[name]] if name in value else []
+        if step.lastindex is None:
+            return list(value.values())
+        return [value[name]] if name in value else []
     if isinstance(value, list) and index is not None:
         return [value[int(index)]] if -len(value) <= int(index) < len(value) else []
     return value if isinstance(value, list) and step.lastindex is None else []

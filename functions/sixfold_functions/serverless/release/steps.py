@@ -184,9 +184,12 @@ async def publish(rollout: Rollout, ctx: StepContext) -> Rollout:
             updates = [APPLICATIONS.put(application.name, application)]
         else:
             version, updates = changes.publish_version(application, version)
-        state = (
-            release.state if rollout.is_unchanged else ReleaseState.CANARY if rollout.canary else ReleaseState.SHIFTING
-        )
+        if rollout.is_unchanged:
+            state = release.state
+        elif rollout.canary:
+            state = ReleaseState.CANARY
+        else:
+            state = ReleaseState.SHIFTING
         release = replace(release, number=version.number, state=state)
         await STORE.write(ctx.process, *updates, RELEASES.put(release.id, release))
     canary = replace(rollout.canary, number=version.number) if rollout.canary else None

@@ -151,7 +151,12 @@ def build_scrub_result(
     if report is None or not report.done:
         start = placement.start_command(volume, node)
         return ScrubResult(node=node, state="no response", error=f"no report for {SILENCE_S:g} s: {start}")
-    state = "damaged" if report.repaired < report.damaged or report.error else "repaired" if report.repaired else "ok"
+    if report.repaired < report.damaged or report.error:
+        state = "damaged"
+    elif report.repaired:
+        state = "repaired"
+    else:
+        state = "ok"
     return ScrubResult(
         node=node,
         state=state,

@@ -79,10 +79,11 @@ def _render_health(state: VolumeState) -> Text:
             style="red",
         )
     down = [node.node for node in state.nodes if node.state == "down"]
+    verb = "is" if len(down) == 1 else "are"
     return Text.assemble(
         ("writes and reads", "green"),
         (
-            f"; {', '.join(down)} {'is' if len(down) == 1 else 'are'} down: see sixfold status" if down else "",
+            f"; {', '.join(down)} {verb} down: see sixfold status" if down else "",
             "yellow",
         ),
     )
@@ -156,12 +157,8 @@ def _render_replica(replica: ReplicaState) -> Text:
 
 def _format_joining(state: VolumeState) -> str:
     names = [node.node for node in state.nodes if node.state == "joining"]
-    return (
-        f" ({', '.join(names)} {'are new or ' if state.replaced else ''}lost their logs and do not count "
-        "until they have caught up)"
-        if names
-        else ""
-    )
+    cause = "are new or lost their logs" if state.replaced else "lost their logs"
+    return f" ({', '.join(names)} {cause} and do not count until they have caught up)" if names else ""
 
 
 def _render_zone(zone: str, state: VolumeState, highest: int) -> RenderableType:

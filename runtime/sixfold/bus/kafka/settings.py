@@ -202,7 +202,11 @@ def _parse_mechanism(values: Mapping[str, str]) -> str:
     mechanism = values.get("MECHANISM", "").upper()
     if mechanism and mechanism not in MECHANISMS:
         raise errors.UsageError(f"{PREFIX}MECHANISM: expected one of {', '.join(MECHANISMS)}, found {mechanism!r}")
-    return mechanism or ("SCRAM-SHA-512" if "USER" in values else "OAUTHBEARER" if set(_TOKENS) & set(values) else "")
+    if mechanism:
+        return mechanism
+    if "USER" in values:
+        return "SCRAM-SHA-512"
+    return "OAUTHBEARER" if set(_TOKENS) & set(values) else ""
 
 
 def _parse_tls(values: Mapping[str, str], has_mechanism: bool) -> bool:

@@ -45,7 +45,9 @@ def get_status(error: AwsError, model: ServiceModel | None) -> int:
     if error.code in _UNMARKED_FAULTS:
         return 500
     status_code = shape.metadata.get("error", {}).get("httpStatusCode")
-    return int(status_code) if status_code else 500 if shape.metadata.get("fault") else 400
+    if status_code:
+        return int(status_code)
+    return 500 if shape.metadata.get("fault") else 400
 
 
 # Service models of botocore: operations, shapes, limits, errors.

@@ -38,7 +38,8 @@ def format_state(state: str) -> Markup:
 
 
 def _to_full_pattern(pattern: str, is_tag: bool) -> str:
-    return pattern if pattern.startswith("refs/") else f"refs/{'tags' if is_tag else 'heads'}/{pattern}"
+    prefix = "refs/tags/" if is_tag else "refs/heads/"
+    return pattern if pattern.startswith("refs/") else prefix + pattern
 
 
 def _render_table(protections: list[Json]) -> Table:

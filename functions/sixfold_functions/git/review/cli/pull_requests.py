@@ -472,7 +472,12 @@ async def merge(
     """
     if fast_forward and (squash or message):
         raise errors.UsageError("--fast-forward makes no commit; leave out --squash and --message")
-    merge_method = "FastForward" if fast_forward else "Squash" if squash else "ThreeWay"
+    if fast_forward:
+        merge_method = "FastForward"
+    elif squash:
+        merge_method = "Squash"
+    else:
+        merge_method = "ThreeWay"
     async with remote.connect(ctx, url, repository) as connection:
         pull = await _find(connection, number)
         _require_commit(pull, commit)
