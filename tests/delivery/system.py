@@ -27,6 +27,7 @@ from tests.support.waiting import eventually, wait_for_next_ms
 from sixfold import credentials
 from sixfold.files import system_file
 from sixfold.gateway_client import OperatorSignature
+from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions import sandbox
 from sixfold_functions.backup import settings as backup_settings
 from sixfold_functions.root_key import root_key, unseal_secrets
@@ -67,11 +68,7 @@ hooks:
 """
 VALIDATE = """\
 #!/bin/sh
-# A pipeline's deployment has the id of its run. The automatic rollback, d-…, has no gate.
-case $INSTANCE_ID/$DEPLOYMENT_ID in
-  i-2/d-*) ;;
-  i-2/*) exec GATES/wait.sh "$DEPLOYMENT_ID" ;;
-esac
+[ "$INSTANCE_ID" != i-2 ] || exec GATES/wait.sh "$DEPLOYMENT_ID"
 """
 WAIT = """\
 #!/bin/sh
@@ -188,7 +185,8 @@ class System:
     # Steps of executions.
 
     async def finish(self, name: str, result: str) -> None:
-        (self.gates / self._run_ids[name]).write_text(result)
+        for gate in _list_gates(self._run_ids[name]):
+            (self.gates / gate).write_text(result)
 
     async def stop(self, name: str, mode: str) -> None:
         self._codepipeline.stop_pipeline_execution(
@@ -318,18 +316,23 @@ class System:
         return list(pages.search(member))[::-1]
 
     def _list_at_gates(self) -> list[str]:
-        """Returns the executions whose script waits at its gate. For a script that should have ended, its run's id."""
-        names = {run_id: name for name, run_id in self._run_ids.items()}
+        """Returns the executions whose script waits at its gate. For a script that should have ended, its gate."""
+        names = {gate: name for name, run_id in self._run_ids.items() for gate in _list_gates(run_id)}
         script = re.compile(rf"/bin/sh {re.escape(str(self.gates))}/wait\.sh (\S+)")
         matches = map(script.match, leftovers.find_processes(self.gates).values())
         return sorted({names.get(match[1], match[1]) for match in matches if match})
 
     def _count_deployments(self) -> dict[str, int]:
+        """Also opens the gates of automatic rollbacks, which no step finishes."""
         statuses: Counter[str] = Counter()
         for page in self._codedeploy.get_paginator("list_deployments").paginate():
             for start in range(0, len(page["deployments"]), 25):
                 response = self._codedeploy.batch_get_deployments(deploymentIds=page["deployments"][start : start + 25])
-                statuses.update(deployment["status"] for deployment in response["deploymentsInfo"])
+                for deployment in response["deploymentsInfo"]:
+                    statuses[deployment["status"]] += 1
+                    gate = self.gates / deployment["deploymentId"]
+                    if deployment["creator"] == "codeDeployRollback" and not gate.exists():
+                        gate.write_text("Succeeded")
         return dict(statuses)
 
     def _read_revision(self, instance: str) -> str | None:
@@ -338,6 +341,11 @@ class System:
             return self._name_commit(path.read_text().strip())
         except FileNotFoundError:
             return None
+
+
+def _list_gates(run_id: str) -> tuple[str, str]:
+    """Returns the gate of a run if it is a build, and if it is a deployment."""
+    return run_id, derive_deployment_id(run_id)
 
 
 def _shorten(ref: str) -> str:
