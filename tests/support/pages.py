@@ -43,6 +43,11 @@ class Page:
     def __str__(self) -> str:
         return str(self.path.relative_to(ROOT))
 
+    def select_blocks(self, *headings: str) -> list[Block]:
+        """The blocks in the sections with these second-level headings."""
+        sections = {section.partition("\n")[0]: section for section in self.text.split("\n## ")}
+        return [Block(*groups) for heading in headings for groups in _BLOCK.findall(sections[heading])]
+
     @property
     def prose(self) -> str:
         """The text without its blocks of code."""

@@ -226,7 +226,8 @@ def test_no_acknowledged_commit_is_lost_in_a_failover(shop: Database, victim: st
 
 @pytest.mark.integrity
 def test_a_list_of_hosts_leads_to_the_primary_and_loses_no_commit_in_a_failover(shop: Database) -> None:
-    (check,) = (block.text for block in Page(ROOT / "docs/services/mysql-hosts.md").blocks if block.kind == "sql")
+    blocks = Page(ROOT / "docs/services/mysql.md").select_blocks("Connect without the endpoint")
+    (check,) = (block.text for block in blocks if block.kind == "sql")
     tls = {"ssl_ca": shop.access["ca_file"], "ssl_verify_cert": True, "ssl_verify_identity": True}
     ports = [int(host.removeprefix("127.0.0.1:")) for host in shop.access["hosts"]]
 

@@ -66,8 +66,9 @@ def run_as(database: Database, user: str, password: str, statement: str) -> list
         return list(cursor.fetchall())
 
 
-def read_script(page: str) -> str:
-    return "".join(block.text for block in Page(ROOT / "docs/services" / page).blocks if block.kind == "bash")
+def read_script(page: str, *headings: str) -> str:
+    blocks = Page(ROOT / "docs/services" / page).select_blocks(*headings)
+    return "".join(block.text for block in blocks if block.kind == "bash")
 
 
 def test_admin_owns_every_schema_except_those_of_the_system(shop: Database) -> None:
@@ -236,7 +237,8 @@ def test_an_import_stops_at_the_line_that_fails(shop: Database, statement: str, 
 def test_a_dump_of_mysql_8_is_imported_as_the_documentation_says(shop: Database, tmp_path: Path) -> None:
     (tmp_path / "store.sql.gz").write_bytes(gzip.compress((Path(__file__).parent / "mysql8.sql").read_bytes()))
     (tmp_path / "guest.password").write_text("it's a # secret\n")
-    assert "utf8mb4_0900_ai_ci" in databases.shell(shop.sixfold, read_script("mysql-import.md"), tmp_path)
+    script = read_script("mysql-migration.md", "Import a dump")
+    assert "utf8mb4_0900_ai_ci" in databases.shell(shop.sixfold, script, tmp_path)
     for server in shop.wait_until_synced().values():
         assert shop.run("SELECT body, raw, hid FROM store.odd WHERE de='A'", port=server["port"]) == [
             ("DEFINER=`a`@`b`; \\! ls\n/* ; 😀", bytes.fromhex("00ff275c0d0a1a3b"), 2)
@@ -249,7 +251,10 @@ def test_a_dump_of_mysql_8_is_imported_as_the_documentation_says(shop: Database,
 
 @pytest.mark.long
 def test_the_commands_for_users_in_the_documentation_work(shop: Database) -> None:
-    assert "write on billing" in databases.shell(shop.sixfold, read_script("mysql-users.md"))
+    script = read_script(
+        "mysql-operations.md", "Schemas and users", "Rotate passwords and certificates", "The operator"
+    )
+    assert "write on billing" in databases.shell(shop.sixfold, script)
     shop.sixfold.run_ok("mysql", "promote", "shop")
     assert shop.run(BERLIN) == BERLIN_TIME
     password = Path(shop.access["password_file"]).read_bytes()
@@ -375,7 +380,7 @@ def test_the_documented_online_schema_change_loses_no_write(shop: Database) -> N
         "CLIENT_CNF": shop.access["options_file"],
         "REPLICA_PORT": replica["port"],
     }
-    blocks = Page(ROOT / "docs/services/mysql-import.md").blocks
+    blocks = Page(ROOT / "docs/services/mysql-migration.md").blocks
     script = "".join(f"export {name}='{value}'\n" for name, value in variables.items())
     script += next(block.text for block in blocks if "pt-online" in block.text)
     with databases.writing(shop.connect, "orders", acknowledged := list[int](), pause_s=0.05):

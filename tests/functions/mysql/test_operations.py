@@ -213,7 +213,7 @@ def test_events_run_on_each_primary_with_their_status_and_definer(sixfold: Sixfo
 
 
 def test_slow_queries_are_counted_and_named_without_their_values(sixfold: Sixfold, shop: Database) -> None:
-    blocks = Page(ROOT / "docs/services/mysql-operations.md").blocks
+    blocks = Page(ROOT / "docs/services/mysql-operations.md").select_blocks("Settings", "Monitoring")
     assert "long_query_time" in databases.shell(
         sixfold, "".join(block.text for block in blocks if block.kind == "bash")
     )

@@ -27,7 +27,7 @@ from sixfold_functions.mysql.keys import Keys
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.shared import debian
 
-PAGE = Page(ROOT / "docs/services/mysql-protect.md")
+BLOCKS = Page(ROOT / "docs/services/mysql-migration.md").select_blocks("Protect a MariaDB of your own")
 PASSWORD = 'a "secret" #1 \\n'
 SCHEMA = (
     "CREATE DATABASE own",
@@ -40,7 +40,7 @@ SCHEMA = (
 
 
 def block(kind: str) -> str:
-    return next(page_block.text for page_block in PAGE.blocks if page_block.kind == kind)
+    return next(page_block.text for page_block in BLOCKS if page_block.kind == kind)
 
 
 class ExternalServer:
