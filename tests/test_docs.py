@@ -110,6 +110,14 @@ def test_every_page_is_listed_in_the_index() -> None:
     ]
 
 
+def test_limits_and_exceptions_are_the_last_section_of_a_guide() -> None:
+    """The normal case comes first, and the heading is the same on every page."""
+    for page in PAGES:
+        headings = re.findall(r"^## (.+)$", page.prose, re.MULTILINE)
+        if page.path.parent.name in ("guides", "operations", "services") and page.path.name != "agent.md":
+            assert headings[-1:] == ["Limits and exceptions"], page
+
+
 def test_the_map_of_the_framework_names_code_that_exists() -> None:
     """Each row with a link to a module names functions, classes or constants of that module."""
     rows = re.findall(r"\]\(([^)]+\.py)\) ((?:`[\w.]+`(?:, )?)+)", FRAMEWORK.text)
