@@ -27,7 +27,7 @@ x-kafka: &kafka
     KAFKA_DEFAULT_REPLICATION_FACTOR: 3
     KAFKA_MIN_INSYNC_REPLICAS: 2
     KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
-    # Ten years. With the default of seven days, Kafka forgets which dead letters were handled.
+    # Ten years. With the default of seven days, Kafka deletes the offsets of a function that is stopped for that long.
     KAFKA_OFFSETS_RETENTION_MINUTES: 5256000
     # Consumers that say where they stand (SIXFOLD_ZONE) read there.
     KAFKA_REPLICA_SELECTOR_CLASS: org.apache.kafka.common.replica.RackAwareReplicaSelector
@@ -49,7 +49,7 @@ x-sixfold: &sixfold
 x-zones: &zones
   # What the other containers call the gateways: they answer to their own names only.
   SIXFOLD_GATEWAY_NAMES: functions-a,functions-b,functions-c
-  # Zone a creates it. It never changes, so on separate machines each zone has a node.
+  # Zone a creates it. It never changes, so on separate machines each zone has a copy of the file.
   SIXFOLD_ZONE_SECRET_FILE: /data/zones/secret
 
 services:
