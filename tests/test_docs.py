@@ -114,7 +114,7 @@ def test_limits_and_exceptions_are_the_last_section_of_a_guide() -> None:
     """The normal case comes first, and the heading is the same on every page."""
     for page in PAGES:
         headings = re.findall(r"^## (.+)$", page.prose, re.MULTILINE)
-        if page.path.parent.name in ("guides", "operations", "services") and page.path.name != "agent.md":
+        if page.path.parent.name in ("guides", "operations", "services"):
             assert headings[-1:] == ["Limits and exceptions"], page
 
 
