@@ -110,12 +110,13 @@ def test_every_page_is_listed_in_the_index() -> None:
     ]
 
 
-def test_the_map_of_the_framework_names_code_that_exists() -> None:
+@pytest.mark.parametrize(("page", "rows_min"), [(FRAMEWORK, 40), (Page(ROOT / "docs/internals/volume.md"), 7)], ids=str)
+def test_a_map_names_code_that_exists(page: Page, rows_min: int) -> None:
     """Each row with a link to a module names functions, classes or constants of that module."""
-    rows = re.findall(r"\]\(([^)]+\.py)\) ((?:`[\w.]+`(?:, )?)+)", FRAMEWORK.text)
-    assert len(rows) > 40
+    rows = re.findall(r"\]\(([^)]+\.py)\) ((?:`[\w.]+`(?:, )?)+)", page.text)
+    assert len(rows) > rows_min
     for link, names in rows:
-        text = (FRAMEWORK.path.parent / link).read_text()
+        text = (page.path.parent / link).read_text()
         for name in re.findall(r"\w+", names):
             assert re.search(rf"^{name}\b|\b(?:class|def) {name}\b", text, re.MULTILINE), f"{link} has no {name}"
 

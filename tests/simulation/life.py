@@ -61,17 +61,16 @@ class Trims:
         broken = world.on_writer_created
 
         def configure_writer(writer: Writer) -> None:
-            writer.redo.low_water = self._low_water
-            writer.redo.retention_limits = self._retention_limits
+            writer.redo.retention = self
             broken(writer)
 
         world.on_writer_created = configure_writer
 
-    def _low_water(self, durable_lsn: int) -> int:
+    def compute_low_water(self, durable_lsn: int) -> int:
         self._mark = max(self._mark, min([durable_lsn, *self._replicas.reading()]))
         return self._mark
 
-    def _retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
+    def compute_retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
         if low_water_lsn > self._trimmed_lsn + TRIM_STEP:
             self._trimmed_lsn = low_water_lsn - TRIM_KEPT
         return min(low_water_lsn, self._backups.last_lsn), self._trimmed_lsn

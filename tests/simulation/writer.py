@@ -28,8 +28,18 @@ class _OwnClock(StillClock):
         return self._writer.now
 
 
+class _KeepAll:
+    """The retention of a volume whose nodes may delete nothing."""
+
+    def compute_low_water(self, durable_lsn: int) -> int:
+        return 0
+
+    def compute_retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
+        return 0, 0
+
+
 class Writer:
-    """A writer's cores in a world: what `VolumeWriter` does with them, without a loop."""
+    """A writer's cores in a world: what `VolumeWriter` and its `Appender` do with them, without a loop."""
 
     def __init__(
         self, world: World, name: str, *, skew_s: float = 0.0, clock_rate: float = 1.0, hint: Membership | None = None
@@ -55,7 +65,7 @@ class Writer:
         )
         sender_class = decoding.RememberingSender if world.registry is decoding.REMEMBERING else RedoSender
         self.redo = sender_class(
-            world, self.recovery, self.sequencer, volume="default", source=f"/{name}", clock=_OwnClock(self)
+            world, self.recovery, self.sequencer, _KeepAll(), volume="default", source=f"/{name}", clock=_OwnClock(self)
         )
         self.links = WriterLinks(world, self.tracker, self.redo)
         self.read = len(world.acks)

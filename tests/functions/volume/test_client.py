@@ -444,7 +444,7 @@ async def test_a_replica_of_new_records_begins_at_the_announced_lsn_if_no_node_r
 
 
 async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_low_water_mark(
-    volume: InProcessVolume,
+    volume: InProcessVolume, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with volume.writer() as writer:
         read_points = writer.read_points.points
@@ -457,7 +457,8 @@ async def test_the_writer_tracks_replica_read_points_and_replicas_receive_the_lo
                     lambda: read_points.get_reader_lsns().get("r1") == 1, "the writer counts the replica's read"
                 )
                 assert sorted(read_points.get_reader_lsns().values()) == [1, 1]
-                writer.redo.low_water = lambda durable_lsn: 2  # as if it had been silent for ten seconds
+                # As if the replica had been silent for ten seconds.
+                monkeypatch.setattr(writer.read_points, "compute_low_water", lambda durable_lsn: 2)
                 await writer.append([b"three"])
                 await eventually(lambda: replica.core.low_water_lsn == 2, "replicas hear of the mark")
                 with pytest.raises(ReadPointLostError, match=r"r1 reads at LSN 1, but .* states from LSN 2 on"):

@@ -269,7 +269,7 @@ async def test_limits_are_those_of_the_plaintext_and_changed_records_are_named(v
     await volume.stop("writer")
     stored = await read_stored(volume, 3)
     async with volume.writer() as writer:
-        await writer.queue.append([stored[:-1] + bytes([stored[-1] ^ 1]), b"forged"])
+        await writer.appender.append([stored[:-1] + bytes([stored[-1] ^ 1]), b"forged"])
     await read_stored(volume, 5)
     with pytest.raises(volumes.DecryptionError, match="the record at LSN 4 was changed or forged"):
         await read_all(volume, 5)

@@ -278,12 +278,12 @@ async def test_failed_writes_for_readers_are_logged_once_and_so_is_their_recover
 async def test_a_replaced_writer_gets_no_response_on_its_links(volume: InProcessVolume) -> None:
     async with volume.writer("old", LONG_TIMEOUTS) as old:
         await wait_for_links(old)
-        on_ack, old.on_ack = old.on_ack, lambda ack: None  # type: ignore[method-assign]
+        on_ack, old.appender.on_ack = old.appender.on_ack, lambda ack: None  # type: ignore[method-assign]
         async with volume.writer("new", LONG_TIMEOUTS) as new:
             await new.append([b"new", b"newer"])
             with pytest.raises(QuorumLostError):
                 await old.append([b"old"], timeout_s=0.2)
-            old.on_ack = on_ack  # type: ignore[method-assign]
+            old.appender.on_ack = on_ack  # type: ignore[method-assign]
             with pytest.raises(StaleWriterError):
                 await old.append([b"old"])
             assert await volume.read() == [b"new", b"newer"]

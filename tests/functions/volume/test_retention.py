@@ -312,8 +312,13 @@ class TrimmedVolume:
         self.follow("w0")
 
     def _configure_writer(self, writer: Writer) -> None:
-        writer.redo.low_water = lambda durable_lsn: durable_lsn
-        writer.redo.retention_limits = lambda low_water_lsn: (min(low_water_lsn, self.backup_lsn), self.trimmed_lsn)
+        writer.redo.retention = self
+
+    def compute_low_water(self, durable_lsn: int) -> int:
+        return durable_lsn
+
+    def compute_retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
+        return min(low_water_lsn, self.backup_lsn), self.trimmed_lsn
 
     def follow(self, name: str) -> None:
         """Another writer comes."""

@@ -172,7 +172,7 @@ def unstarted() -> VolumeWriter:
 
 async def test_an_append_that_becomes_durable_at_its_deadline_is_not_called_unwritten() -> None:
     writer = unstarted()
-    appending = asyncio.create_task(writer.queue.append([b"x"], timeout_s=math.inf))
+    appending = asyncio.create_task(writer.appender.append([b"x"], timeout_s=math.inf))
     await asyncio.sleep(0)
     writer.sequencer.next_batch()
     [append] = writer.sequencer.on_durable(1)
@@ -239,7 +239,7 @@ async def test_a_recovery_ignores_a_late_report_of_a_node_that_has_lost_its_log_
         epoch = writer.recovery.start()
         before = ack("a1", 0, epoch=epoch)
         for node_ack in (before, ack("a1", 0, epoch=epoch, incarnation=2, joining=True), before):
-            writer.on_ack(node_ack)
+            writer.appender.on_ack(node_ack)
     assert writer.recovery.reports == {}
 
 

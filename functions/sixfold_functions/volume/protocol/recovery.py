@@ -112,6 +112,11 @@ class Recovery:
         self._grace_until: float | None = None
         self._quorum = quorum
 
+    @property
+    def is_established(self) -> bool:
+        """Whether the recovery is complete, and no newer writer is known."""
+        return self.state is RecoveryState.ESTABLISHED
+
     def _transition(self, event: RecoveryEvent) -> None:
         self.state = TRANSITIONS[self.state, event]
 

@@ -7,7 +7,6 @@ new durable LSN without results is published only if no batch follows soon.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import NamedTuple
 
 import structlog
@@ -17,6 +16,11 @@ from sixfold import publisher
 from sixfold.bus.base import Bus, BusError
 from sixfold_events.types.volume import VolumeDurableAdvanced
 from sixfold_functions.volume import topics
+from sixfold_functions.volume.protocol.recovery import Recovery
+from sixfold_functions.volume.protocol.sequencer import Sequencer
+from sixfold_functions.volume.writer.append_queue import Waiter
+from sixfold_functions.volume.writer.links import WriterLinks
+from sixfold_functions.volume.writer.redo_sender import RedoSender
 
 QUIET_S = 0.1
 """Interval of announcements without results, while batches carry the durable LSN and no reader waits for them."""
@@ -36,10 +40,20 @@ class RequestResult(NamedTuple):
     error: str = ""
 
 
+class _State(NamedTuple):
+    """What an announcement says besides its results."""
+
+    epoch: int = 0
+    durable_lsn: int = 0
+    append_offset: int = 0
+    """The offset in `volume.append` below which all requests have a result."""
+    durable_at_ms: int = 0
+
+
 class Announcer:
     """Publishes the durable LSN and the results of append requests on the topic `volume.durable`.
 
-    The writer starts `run` as a task.
+    The writer starts `run` and `follow_links` as tasks.
     """
 
     def __init__(
@@ -50,21 +64,24 @@ class Announcer:
         topic: str,
         source: str,
         clock: clocks.Clock,
-        state: Callable[[], tuple[int, int, int, int]],
-        is_lsn_sent: Callable[[], bool],
+        recovery: Recovery,
+        sequencer: Sequencer[Waiter],
+        redo: RedoSender,
+        links: WriterLinks,
     ) -> None:
         self._bus = bus
         self._volume = volume
         self._topic = topic
         self._source = source
         self._clock = clock
-        self._state = state
-        """Returns the current epoch, the durable LSN, the offset in `volume.append` below which all requests have a
-        result, and the time when the durable LSN increased."""
-        self._is_lsn_sent = is_lsn_sent
-        """Returns whether a redo batch has already carried the current durable LSN to the nodes."""
+        self._recovery = recovery
+        self._sequencer = sequencer
+        self._redo = redo
+        self._links = links
+        self.replied_offset = 0
+        """Next offset of `volume.append` to read. All requests before it have been processed."""
         self._results: list[RequestResult] = []
-        self._announced = (0, 0, 0, 0)
+        self._announced = _State()
         self._due = asyncio.Event()
         self._flushing = asyncio.Lock()
         self._soon: asyncio.TimerHandle | None = None
@@ -91,13 +108,28 @@ class Announcer:
 
         Call this method regularly.
         """
-        if self._idle and self._state() != self._announced:
+        if self._idle and self._get_state() != self._announced:
             self._due.set()
 
     def _on_timer(self) -> None:
         self._soon = None
         if not self._is_lsn_sent():
             self._due.set()
+
+    def _is_lsn_sent(self) -> bool:
+        """Whether a batch has carried the current durable LSN, or the next tick of the links will."""
+        return self._links.is_ticking or self._redo.announced_lsn >= self._sequencer.durable_lsn
+
+    def _get_state(self) -> _State:
+        offsets = (append.request.offset for append in self._sequencer.list_unfinished() if append.request is not None)
+        append_offset = next(offsets, self.replied_offset)
+        return _State(self._recovery.epoch, self._sequencer.durable_lsn, append_offset, self._redo.durable_at_ms)
+
+    async def follow_links(self) -> None:
+        """Announces the durable LSN whenever the links stop carrying it to the readers, until cancelled."""
+        while True:
+            await self._links.ticks_ended.next()
+            self.on_durable()
 
     async def run(self) -> None:
         """Publishes the volume's durable LSN and the results of appends, until cancelled."""
@@ -108,7 +140,7 @@ class Announcer:
             except TimeoutError:
                 pass
             self._due.clear()
-            self._idle = not self._results and self._state() == self._announced
+            self._idle = not self._results and self._get_state() == self._announced
             await self.flush()
 
     async def flush(self) -> None:
@@ -117,26 +149,25 @@ class Announcer:
             await self._flush()
 
     async def _flush(self) -> None:
-        if not self._results and self._state() == self._announced:
+        if not self._results and self._get_state() == self._announced:
             return
         while True:
             results = self._results[:RESULTS_MAX]
-            state = self._state()
-            epoch, durable_lsn, append_offset, at_ms = state
+            state = self._get_state()
             if len(results) < len(self._results):
                 # More results follow. Until they are published, a new writer must not take this offset and LSN as
                 # announced.
-                _, durable_lsn, append_offset, at_ms = self._announced
+                state = self._announced._replace(epoch=state.epoch)
             event = VolumeDurableAdvanced(
                 volume=self._volume,
-                epoch=epoch,
-                durable_lsn=durable_lsn,
-                append_offset=append_offset,
+                epoch=state.epoch,
+                durable_lsn=state.durable_lsn,
+                append_offset=state.append_offset,
                 request_ids=[result.request_id for result in results],
                 first_lsns=[result.first_lsn for result in results],
                 last_lsns=[result.last_lsn for result in results],
                 errors=[result.error for result in results],
-                durable_at_ms=at_ms,
+                durable_at_ms=state.durable_at_ms,
             )
             record = publisher.create_record(
                 event, source=self._source, clock=self._clock, partition=0, topic=self._topic
@@ -150,6 +181,6 @@ class Announcer:
                 await self._clock.sleep(topics.BUS_RETRY_S)
                 continue
             del self._results[: len(results)]
-            self._announced = (epoch, durable_lsn, append_offset, at_ms)
+            self._announced = state
             if not self._results:
                 return

@@ -1,17 +1,13 @@
-"""The writer's queue of appends, with limits, timeouts and errors for the callers."""
+"""The writer's queue of appends, with its limits, its timeouts and the error that closes it."""
 
 from __future__ import annotations
 
 import asyncio
 import collections
-import functools
 import math
-from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
-from sixfold import clock as clocks
-from sixfold_functions.volume import errors
-from sixfold_functions.volume.protocol import sequencer
+from sixfold_functions.volume.protocol.sequencer import Sequencer
 from sixfold_functions.volume.settings import AppendResult, WriterSettings
 
 
@@ -72,61 +68,27 @@ class Deadlines:
 Waiter = asyncio.Future[AppendResult] | None
 
 
-class ChangeSignal(asyncio.Event):
-    """An asyncio event for repeated notifications: the method `next` always waits for a new call of `set()`."""
-
-    async def next(self) -> None:
-        """Waits for the next call of `set`. Earlier calls do not count."""
-        self.clear()
-        await self.wait()
-
-
-class QuorumLostErrorFactory(Protocol):
-    """Creates the error for a timeout. It names the nodes that have sent an acknowledgement after the time `since`."""
-
-    def __call__(self, problem: str, *, since: float, outcome: str) -> errors.QuorumLostError: ...
-
-
 class AppendQueue:
-    """Accepts appends until the writer fails, and lets their callers wait for the result.
+    """Limits the appends that wait in `sequencer`, and fails them after their deadline or the writer's failure."""
 
-    It calls `send` when there are appends to send. `send` takes them from `sequencer`, then calls `signal_capacity`.
-    """
-
-    def __init__(
-        self,
-        settings: WriterSettings,
-        *,
-        clock: clocks.Clock,
-        send: Callable[[], None],
-        quorum_lost_error: QuorumLostErrorFactory,
-    ) -> None:
-        self.sequencer: sequencer.Sequencer[Waiter] = sequencer.Sequencer(settings.limits)
+    def __init__(self, sequencer: Sequencer[Waiter], settings: WriterSettings) -> None:
         self.failure: Exception | None = None
         self.overhead_bytes = 0
         """Bytes that encryption has added to each record."""
+        self.deadlines = Deadlines()
+        self._sequencer = sequencer
         self._settings = settings
-        self._clock = clock
-        self._send = send
-        self._quorum_lost_error = quorum_lost_error
-        self._is_send_scheduled = False
         self._has_capacity = asyncio.Event()
-        self._deadlines = Deadlines()
-
-    @functools.cached_property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        """The running event loop."""
-        return asyncio.get_running_loop()  # once, because each call makes a system call in Python 3.11
 
     def close(self) -> None:
         """Cancels the timeouts of the waiting appends."""
-        self._deadlines.close()
+        self.deadlines.close()
 
     def fail(self, error: Exception) -> None:
         """Makes all waiting and later appends fail. The first `error` counts."""
         if self.failure is None:
             self.failure = error
-        for append in self.sequencer.list_unfinished():
+        for append in self._sequencer.list_unfinished():
             if append.waiter is not None and not append.waiter.done():
                 append.waiter.set_exception(self.failure)
         self._has_capacity.set()
@@ -136,64 +98,19 @@ class AppendQueue:
         if self.failure is not None:
             raise self.failure
 
-    async def append(self, records: Sequence[bytes], *, timeout_s: float | None = None) -> AppendResult:
-        """Appends `records` as one unit, and waits until they are durable. See `VolumeWriter.append`."""
-        if rejection := self._settings.limits.find_rejection_reason(records, self.overhead_bytes):
-            raise errors.VolumeLimitError(rejection)
-        waiter: asyncio.Future[AppendResult] = self.loop.create_future()
-        # Not `Append[Waiter](…)`: the subscript would take twice as long as everything else in this call.
-        append: sequencer.Append[Waiter] = sequencer.Append(records, waiter)
-        timeout_s = remaining_s = self._settings.append_timeout_s if timeout_s is None else timeout_s
-        try:
-            if self._is_full():
-                started_at = self._clock.monotonic()
-                async with asyncio.timeout(timeout_s):
-                    await self.wait_for_capacity()
-                remaining_s = timeout_s - (self._clock.monotonic() - started_at)
-            self.offer(append)
-            self._deadlines.add(waiter, remaining_s)
-            return await waiter
-        except TimeoutError:
-            self.sequencer.withdraw(append)
-            outcome = (
-                "None of its records was written."
-                if not append.batched_count
-                else f"It was not acknowledged, but LSNs {append.first_lsn} to {append.last_lsn} may still become "
-                "durable."
-            )
-            problem = f"an append is not durable after {timeout_s:g} s"
-            raise self._quorum_lost_error(problem, since=self._clock.monotonic() - timeout_s, outcome=outcome) from None
-
     async def wait_for_capacity(self) -> None:
         """Waits until the queue has room for another append. Raises the writer's error if it failed."""
-        while self._is_full():
+        while self.is_full():
             self.check_failure()
             self._has_capacity.clear()
             await self._has_capacity.wait()
 
-    def _is_full(self) -> bool:
-        count, size = self.sequencer.count_waiting()
+    def is_full(self) -> bool:
+        """Whether a new append must wait for capacity."""
+        count, size = self._sequencer.count_waiting()
         return count >= self._settings.waiting_max or size >= self._settings.waiting_bytes_max
 
     def signal_capacity(self) -> None:
         """Wakes the callers of `wait_for_capacity` if the queue has room."""
-        if not self._has_capacity.is_set() and not self._is_full():
+        if not self._has_capacity.is_set() and not self.is_full():
             self._has_capacity.set()
-
-    def offer(self, append: sequencer.Append[Waiter]) -> None:
-        """Queues an append. It is sent with the next batch."""
-        if self.failure is not None:
-            raise self.failure
-        self.sequencer.offer(append)
-        if not self._is_send_scheduled:
-            self.send_soon()
-
-    def send_soon(self) -> None:
-        """Sends waiting appends in the next turn of the event loop, so that more appends can join the batch."""
-        if not self._is_send_scheduled:
-            self._is_send_scheduled = True
-            self.loop.call_soon(self._send_scheduled)
-
-    def _send_scheduled(self) -> None:
-        self._is_send_scheduled = False
-        self._send()

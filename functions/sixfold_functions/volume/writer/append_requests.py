@@ -53,7 +53,7 @@ class AppendRequests:
             await self._decide_encryption()
             ready()
         end = (await writer.bus.offsets(self._partition)).end
-        start = min(writer.replied_offset, end)  # the broker may have lost its last records
+        start = min(writer.announcer.replied_offset, end)  # the broker may have lost its last records
         async with writer.bus.assign([self._partition]) as consumer:
             await consumer.seek(self._partition, start)
             async for records in topics.follow(consumer, writer.clock):
@@ -84,8 +84,8 @@ class AppendRequests:
             else:
                 await writer.queue.wait_for_capacity()
                 origin = sequencer.AppendRequestRef(request.request_id, record.offset)
-                writer.queue.offer(sequencer.Append(request.records, None, origin))
-        writer.replied_offset = record.offset + 1
+                writer.appender.enqueue(sequencer.Append(request.records, None, origin))
+        writer.announcer.replied_offset = record.offset + 1
 
     async def _decide_encryption(self) -> None:
         await self._writer.decide_encryption()

@@ -16,6 +16,7 @@ from sixfold_events.types.volume import VolumeRedoBatch
 from sixfold_functions.volume.protocol import link, placement, redo_codec
 from sixfold_functions.volume.protocol.link_router import LinkRouter
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
+from sixfold_functions.volume.writer.change_signal import ChangeSignal
 from sixfold_functions.volume.writer.redo_sender import QUEUE_BYTES_MAX, RedoSender
 
 CONGESTED_BYTES = 2 * 1024 * 1024
@@ -25,13 +26,17 @@ RECONNECT_S = 0.5
 UNPUBLISHED_MAX = 128
 """Maximum number of records for readers that wait for the bus. Readers get older ones from a node."""
 
+ResponseHandler = Callable[[str, link.Response], None]
+"""Takes the name of a node and its response."""
+
 
 class _Link(asyncio.Protocol):
     """The connection to one node."""
 
-    def __init__(self, links: WriterLinks, node: str) -> None:
+    def __init__(self, links: WriterLinks, node: str, on_response: ResponseHandler) -> None:
         self._links = links
         self._node = node
+        self._on_response = on_response
         self._reader = link.ResponseReader()
         self.closed = asyncio.Event()
 
@@ -47,7 +52,7 @@ class _Link(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._links.router.congested.discard(self._node)
-        asyncio.get_running_loop().call_soon(self._links.on_capacity)
+        self._links.send_due.set()
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -56,7 +61,7 @@ class _Link(asyncio.Protocol):
             self._abort(str(error))
             return
         if response is not None:
-            self._links.on_response(self._node, response)
+            self._on_response(self._node, response)
 
     def write(self, data: bytes) -> None:
         if self._transport.is_closing():
@@ -73,7 +78,7 @@ class _Link(asyncio.Protocol):
 class WriterLinks:
     """Connects to the storage nodes if the bus is on one machine, and publishes what they get in `volume.log`.
 
-    The writer starts `run` as a task, and sets the callbacks.
+    The writer starts `run` as a task. The event `send_due` is set when sending may be possible again.
     """
 
     def __init__(
@@ -86,6 +91,7 @@ class WriterLinks:
         volume: str,
         source: str,
         clock: clocks.Clock,
+        send_due: asyncio.Event,
     ) -> None:
         self._bus = bus
         self._channel = channel
@@ -107,25 +113,27 @@ class WriterLinks:
         self._encoder = publisher.RecordEncoder(VolumeRedoBatch, source, topic, clock, encode=redo_codec.encode)
         self._unpublished: collections.deque[VolumeRedoBatch] = collections.deque(maxlen=UNPUBLISHED_MAX)
         self._publish_due = asyncio.Event()
-        self.on_response: Callable[[str, link.Response], None] = lambda node, response: None
-        self.on_capacity: Callable[[], None] = lambda: None
-        self.on_idle: Callable[[], None] = lambda: None
-        """Called when the ticks end."""
+        self.send_due = send_due
+        self.ticks_ended = ChangeSignal()
+        """Set when spares and readers have all batches, so that `is_ticking` becomes false."""
 
     @property
     def is_ticking(self) -> bool:
         """Whether readers will get the durable LSN with one of the next ticks."""
         return self._timer is not None
 
-    def connect(self, node: str) -> None:
-        """Starts to connect to `node`, if it needs a link. Call it for each acknowledgement, once established."""
+    def connect(self, node: str, on_response: ResponseHandler) -> None:
+        """Starts to connect to `node`, if it needs a link. Call it for each acknowledgement, once established.
+
+        The socket calls `on_response` directly. A task in between would delay each append by a turn of the event loop.
+        """
         if self._is_local and node not in self._tasks and self.router.should_connect(node):
-            self._tasks[node] = asyncio.create_task(self._hold_link(node), name=f"volume-link-{node}")
+            self._tasks[node] = asyncio.create_task(self._hold_link(node, on_response), name=f"volume-link-{node}")
             self._tasks[node].add_done_callback(lambda _: self._tasks.pop(node))
 
-    async def _hold_link(self, node: str) -> None:
+    async def _hold_link(self, node: str, on_response: ResponseHandler) -> None:
         started_at = self._clock.monotonic()
-        connection = _Link(self, node)
+        connection = _Link(self, node, on_response)
         try:
             path = str(self._bus.get_socket_path(link.socket_name(self._volume, node)))
             transport, _ = await asyncio.get_running_loop().create_unix_connection(lambda: connection, path)
@@ -150,20 +158,20 @@ class WriterLinks:
                 transport.abort()
                 self.router.on_disconnected(node)
                 del self._links[node]
-            self.on_capacity()
+            self.send_due.set()
         await self._clock.sleep(max(started_at + RECONNECT_S - self._clock.monotonic(), 0.0))
 
     def _write(self, node: str, data: bytes) -> None:
         self._links[node].write(data)
 
-    def send(self, batch: VolumeRedoBatch) -> None:
-        """Sends a batch of new records to all members: over the links if there are enough, else through the bus."""
+    def try_send(self, batch: VolumeRedoBatch) -> bool:
+        """Sends a batch of new records to all members. Returns False if it must go through the bus instead."""
         if not self.router.send(batch):
-            self._redo.send(batch)
-            return
+            return False
         self._redo.on_sent(batch)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(link.TICK_S, self._on_timer)
+        return True
 
     def _on_timer(self) -> None:
         if batches := self.router.tick(self._tracker.durable_lsn, self._redo.durable_at_ms):
@@ -173,7 +181,7 @@ class WriterLinks:
             self._timer = asyncio.get_running_loop().call_later(link.TICK_S, self._on_timer)
         else:
             self._timer = None
-            self.on_idle()
+            self.ticks_ended.set()
 
     async def run(self) -> None:
         """Publishes the durable batches for readers, until cancelled."""

@@ -7,7 +7,6 @@ and replies to the requests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import structlog
 
@@ -22,7 +21,8 @@ from sixfold_functions.volume.protocol.membership import Membership, MembershipE
 from sixfold_functions.volume.protocol.reconfiguration import MembershipNotifier
 from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
-from sixfold_functions.volume.writer.append_queue import ChangeSignal
+from sixfold_functions.volume.writer.appender import Appender
+from sixfold_functions.volume.writer.change_signal import ChangeSignal
 from sixfold_functions.volume.writer.redo_sender import RedoSender
 
 
@@ -41,16 +41,11 @@ class MembershipManager:
         tracker: QuorumTracker,
         redo: RedoSender,
         client: node_client.NodeClient,
+        appender: Appender,
+        notifier: MembershipNotifier,
         changed: ChangeSignal,
         replacement_wait_s: float,
-        on_membership: Callable[[Membership], None],
-        on_advance: Callable[[], None],
     ) -> None:
-        """Creates the manager of a writer's membership (its set of storage nodes).
-
-        `on_membership` makes all parts of the writer use a membership, including `recovery` and `tracker`.
-        `on_advance` is called if a change of the membership increases the durable LSN.
-        """
         self._topics = placement.topics(volume)
         self._bus = bus
         self._registry = registry
@@ -63,9 +58,8 @@ class MembershipManager:
         self._client = client
         self._changed = changed
         self._replacement_wait_s = replacement_wait_s
-        self._on_membership = on_membership
-        self._on_advance = on_advance
-        self._notifier = MembershipNotifier()
+        self._appender = appender
+        self._notifier = notifier
         self._view = discovery.MembershipView(self._registry, self._volume)
         self._read_from = 0
         self._due = asyncio.Event()
@@ -77,12 +71,16 @@ class MembershipManager:
     def _current(self) -> Membership:
         return self._recovery.membership
 
+    def _set_membership(self, membership: Membership) -> None:
+        self._appender.set_membership(membership)
+        self._client.set_membership(membership)
+
     async def load(self) -> None:
         """Loads the last announced membership, and the newest epoch in the nodes' acknowledgements."""
         self._view, self._read_from = await discovery.load(self._bus, self._registry, self._volume)
         hint = self._view.membership
         await discovery.add_partitions(self._bus, self._volume, hint)
-        self._on_membership(hint)
+        self._set_membership(hint)
         for record in await topics.read_last_records(self._bus, self._topics.acks, 2 * len(hint.placements)):
             event = topics.try_decode(self._registry, record)
             if isinstance(event, VolumeNodeAcknowledged):
@@ -114,21 +112,17 @@ class MembershipManager:
                     version=membership.version,
                     members=membership.members,
                 )
-                self._on_membership(membership)
+                self._set_membership(membership)
                 return True
         return False
 
     def adopt(self) -> None:
         """Gives the list of storage nodes this writer's epoch. If the list has ever changed, sends it to all nodes."""
-        self._on_membership(self._current.with_epoch(self._recovery.epoch))
+        self._set_membership(self._current.with_epoch(self._recovery.epoch))
         if self._current.version:
             self._notify(reconfiguration.list_nodes_to_notify(self._current))
 
     # -- changes---------------------------------------------------------------------------------------------------
-
-    def on_non_member_ack(self, ack: VolumeNodeAcknowledged) -> None:
-        """Stores the acknowledgement of a non-member node, so that the node can be told if it was removed."""
-        self._notifier.on_non_member_ack(ack)
 
     def check(self, now: float) -> None:
         """Sends the current membership to nodes that do not have it. Call it regularly."""
@@ -203,7 +197,7 @@ class MembershipManager:
         for node, ack in self._tracker.acks.items():
             if node not in membership.members:
                 self._notifier.on_non_member_ack(ack)
-        self._on_membership(membership)
+        self._set_membership(membership)
         self._log.info(
             "membership changed" if not membership.is_committed else "membership change committed",
             action="volume.members.changed",
@@ -213,7 +207,7 @@ class MembershipManager:
         )
         self._notify(recipients)
         if self._tracker.advance():
-            self._on_advance()
+            self._appender.complete_appends()
 
     # -- requests and announcements --------------------------------------------------------------------------------
 

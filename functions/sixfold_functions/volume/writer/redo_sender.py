@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -54,11 +54,13 @@ class _NodeQueue:
 class PartitionSender:
     """Publishes the writer's encoded events to the bus partitions of the storage nodes, one partition per node.
 
-    The method `has_capacity` says whether more may be sent now. The callback `on_capacity` is called when sending may
-    be possible again.
+    The method `has_capacity` says whether more may be sent now. The event `send_due` is set when sending may be
+    possible again.
     """
 
-    def __init__(self, channel: Channel, topic: str, key: bytes, *, clock: clocks.Clock) -> None:
+    def __init__(
+        self, channel: Channel, topic: str, key: bytes, *, clock: clocks.Clock, send_due: asyncio.Event
+    ) -> None:
         self._channel = channel
         self._topic = topic
         self._key = key
@@ -68,8 +70,9 @@ class PartitionSender:
         self._joint = True
         self._closed = False
         self._log = structlog.get_logger()
-        self.on_capacity: Callable[[], None] = lambda: None
-        self.on_fatal: Callable[[Exception], None] = lambda error: None
+        self._send_due = send_due
+        self._failure: Exception | None = None
+        self._failed = asyncio.Event()
         self.last_error = ""
         """Last error of the bus, as text; empty if there was none."""
         self.set_membership(INITIAL)
@@ -130,7 +133,7 @@ class PartitionSender:
                 await self._channel.store(records, partitions)
                 return
             except (UnknownTopicError, RecordTooLargeError) as error:
-                self.on_fatal(error)
+                self._fail(error)
                 return
             except BusError as error:
                 self.last_error = str(error)
@@ -140,9 +143,20 @@ class PartitionSender:
     def _on_call_done(self, task: asyncio.Task[None]) -> None:
         self._calls.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self.on_fatal(error if isinstance(error, Exception) else RuntimeError(repr(error)))
+            self._fail(error if isinstance(error, Exception) else RuntimeError(repr(error)))
         self._rejoin()
-        self.on_capacity()
+        self._send_due.set()
+
+    def _fail(self, error: Exception) -> None:
+        if self._failure is None:
+            self._failure = error
+        self._failed.set()
+
+    async def raise_on_failure(self) -> None:
+        """Waits until a publish call fails with an error that no retry can fix, and raises that error."""
+        await self._failed.wait()
+        assert self._failure is not None
+        raise self._failure
 
     def _enqueue(self, node: str, batch: EncodedBatch) -> None:
         queue = self._queues[node]
@@ -163,7 +177,7 @@ class PartitionSender:
                 size += len(batches[-1].value)
             await self._store(batches, [node])
             queue.size_bytes -= size
-            self.on_capacity()
+            self._send_due.set()
         queue.task = None
         self._rejoin()
 
@@ -173,7 +187,7 @@ class PartitionSender:
         if self._joint and any(now - started > STALL_S for started in self._calls.values()):
             self._joint = False
             self._log.warning("publishing redo hangs; sending to each node separately", action="volume.redo.split")
-            self.on_capacity()
+            self._send_due.set()
 
     def _rejoin(self) -> None:
         if not self._joint and not self._calls and all(self._queues[node].task is None for node in self._members):
@@ -208,6 +222,16 @@ class Transport(Protocol):
         """Sends the event `batch` to the partitions of the storage nodes named in `nodes`, without waiting."""
 
 
+class Retention(Protocol):
+    """Knows which old records the nodes must keep: a `ReadPointRegistry`, or the model of a simulator."""
+
+    def compute_low_water(self, durable_lsn: int) -> int:
+        """Returns the LSN below which no reader reads."""
+
+    def compute_retention_limits(self, low_water_lsn: int) -> tuple[int, int]:
+        """Returns the last LSN that all backups have, and the last LSN that the user allowed to delete."""
+
+
 class RedoSender:
     """Builds the events that a writer sends to the storage nodes (batches, heartbeats, truncations) and sends them."""
 
@@ -216,6 +240,7 @@ class RedoSender:
         transport: Transport,
         writer_recovery: recovery.Recovery,
         writer_sequencer: sequencer.Sequencer[T],
+        retention: Retention,
         *,
         volume: str,
         source: str,
@@ -224,6 +249,7 @@ class RedoSender:
         self._transport = transport
         self._recovery = writer_recovery
         self._sequencer = writer_sequencer
+        self.retention = retention
         self._volume = volume
         self._source = source
         self._clock = clock
@@ -234,10 +260,6 @@ class RedoSender:
         """Highest durable LSN that was sent to all nodes."""
         self.sent_at = 0.0
         """When a batch was last sent to all nodes; monotonic."""
-        self.low_water: Callable[[int], int] = lambda durable_lsn: 0
-        """Returns the low-water mark for a durable LSN."""
-        self.retention_limits: Callable[[int], tuple[int, int]] = lambda low_water_lsn: (0, 0)
-        """Returns the last LSN that all backups have, and the last LSN that the user allowed to delete."""
 
     def send(self, event: Event, *nodes: str) -> None:
         """Sends `event` to the storage nodes `nodes`, or to all members if none are given.
@@ -267,8 +289,8 @@ class RedoSender:
         Adds the epoch, the durable LSN, and the LSNs that tell the nodes which old records they may delete.
         """
         epoch = self._recovery.epoch
-        low_water_lsn = self.low_water(self._sequencer.durable_lsn)
-        backup_lsn, trimmed_lsn = self.retention_limits(low_water_lsn)
+        low_water_lsn = self.retention.compute_low_water(self._sequencer.durable_lsn)
+        backup_lsn, trimmed_lsn = self.retention.compute_retention_limits(low_water_lsn)
         return VolumeRedoBatch(
             volume=self._volume,
             epoch=epoch,

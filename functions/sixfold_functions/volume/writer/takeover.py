@@ -19,7 +19,8 @@ from sixfold_functions.volume.protocol.recovery import Recovery, RecoveryState, 
 from sixfold_functions.volume.protocol.sequencer import Sequencer
 from sixfold_functions.volume.protocol.tracker import QuorumTracker
 from sixfold_functions.volume.writer import announcer
-from sixfold_functions.volume.writer.append_queue import ChangeSignal, Waiter
+from sixfold_functions.volume.writer.append_queue import Waiter
+from sixfold_functions.volume.writer.change_signal import ChangeSignal
 from sixfold_functions.volume.writer.membership import MembershipManager
 from sixfold_functions.volume.writer.redo_sender import RedoSender
 from sixfold_functions.volume.writer.repair import GapRepair
