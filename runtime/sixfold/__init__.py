@@ -31,7 +31,8 @@ if TYPE_CHECKING:
         RunStuckError,
         RunTimeoutError,
     )
-    from sixfold.workflows.declaration import Workflow, step, workflow
+    from sixfold.workflows.declaration import Workflow
+    from sixfold.workflows.decorators import step, workflow
     from sixfold.workflows.failures import ChildError, RunNotResumableError, StepError
     from sixfold.workflows.run import Run
     from sixfold.workflows.step_context import StepContext, SyncStepContext
@@ -113,7 +114,8 @@ _EXPORTS = {
         "RunStuckError",
         "RunTimeoutError",
     ),
-    "sixfold.workflows.declaration": ("Workflow", "step", "workflow"),
+    "sixfold.workflows.declaration": ("Workflow",),
+    "sixfold.workflows.decorators": ("step", "workflow"),
     "sixfold.workflows.failures": ("ChildError", "RunNotResumableError", "StepError"),
     "sixfold.workflows.run": ("Run",),
     "sixfold.workflows.step_context": ("StepContext", "SyncStepContext"),

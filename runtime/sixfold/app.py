@@ -14,6 +14,7 @@ from sixfold.declaration.functions import (
     AnyFunction,
     DuplicateFunctionError,
     Function,
+    FunctionGroup,
     Hook,
     Opener,
     extend,
@@ -39,16 +40,13 @@ def list_functions(targets: Iterable[AnyFunction | AnyWorkflow]) -> tuple[AnyFun
     for target in targets:
         if isinstance(target, Function):
             functions.append(target)
-            continue
-        from sixfold.workflows import declaration
-        from sixfold.workflows import functions as workflow_functions
-
-        if not isinstance(target, declaration.Workflow):
+        elif isinstance(target, FunctionGroup):
+            functions += [function for function in target.list_functions() if function not in functions]
+        else:
             raise errors.UsageError(
                 f"expected a function or a workflow, found {format_callable(target)}; decorate it with @function() or "
                 "@workflow(…)"
             )
-        functions += [function for function in workflow_functions.list_functions(target) if function not in functions]
     return tuple(functions)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import sys
 import types
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -23,7 +22,7 @@ from sixfold.capability import (
     resolve,
 )
 from sixfold.declaration import key_by
-from sixfold.declaration.functions import AnyFunction, Function
+from sixfold.declaration.functions import AnyFunction, Function, FunctionGroup
 from sixfold.errors import UnknownNameError, unknown_name_error
 from sixfold.files.system_file import DeclaredFunction
 from sixfold.services import Service
@@ -339,15 +338,12 @@ def load_functions(capability: Capability) -> tuple[AnyFunction, ...]:
 
 def find_functions(module: types.ModuleType) -> tuple[AnyFunction, ...]:
     """Returns the functions among a module's attributes, and those of its workflows, without duplicates."""
-    declaration = sys.modules.get("sixfold.workflows.declaration")  # slow to import; any workflow has loaded it
     functions: list[AnyFunction] = []
     for value in vars(module).values():
         if isinstance(value, Function):
             functions.append(value)
-        elif declaration is not None and isinstance(value, declaration.Workflow):
-            from sixfold.workflows.functions import list_functions
-
-            functions += list_functions(value)
+        elif isinstance(value, FunctionGroup):
+            functions += value.list_functions()
     return tuple(dict.fromkeys(functions))
 
 

@@ -7,6 +7,7 @@ the options `Batch`, `Breaker` and `Retry`, and rejects declarations that contra
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import datetime
 import enum
@@ -928,3 +929,11 @@ def _is_within_limits(batch: Batch) -> bool:
 
 AnyFunction = Function[Any, Any]
 Handler = Callable[..., Awaitable[Any] | Any]
+
+
+class FunctionGroup:
+    """A declaration that runs as several functions, such as a workflow."""
+
+    @abc.abstractmethod
+    def list_functions(self) -> list[AnyFunction]:
+        """Returns its functions, without duplicates. Each call returns the same objects."""
