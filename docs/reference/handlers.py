@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
 from typing import NamedTuple
 
 from docs.reference.markdown import HEAD, code_list, table
@@ -13,6 +15,19 @@ from sixfold.catalog import load_catalog, load_functions
 from sixfold.workflows.functions import WorkflowFunction
 from sixfold_events import Event
 from sixfold_functions.volume.protocol import placement
+
+PACKAGE = Path(__file__).parents[2] / "functions" / "sixfold_functions"
+STANDARD_MODULES = {
+    "handlers": "The functions and services. Start here.",
+    "capability": "Tells the framework where the other modules are, and which files and topics the capability stores.",
+    "client": "What programs and other capabilities may import. They import nothing else.",
+    "routes": "What the capability adds to the gateway: HTTP routes, AWS APIs and metrics.",
+    "panels": "Its pages in the dashboard.",
+    "topics": "Settings of its topics.",
+    "settings": "Its limits and options.",
+    "cli": "Its commands.",
+}
+"""The top level that all capabilities have in common, in the order of their maps."""
 
 HTTP = "HTTP"
 """The label of an edge that is not a topic."""
@@ -32,7 +47,10 @@ Each capability declares what it runs in its `handlers.py`.
 - A **service** (`@service`) is a process with its own loop, because it owns a disk, a port or another program.
 
 Requests over HTTP and SSH go to the gateway, which serves the routes of each capability. IAM and the schema registry have only
-routes. To add a capability, see [the guide](../docs/guides/capabilities.md)."""
+routes. To add a capability, see [the guide](../docs/guides/capabilities.md).
+
+Each directory of `sixfold_functions/` is a capability, except `shared/`, which has the code that several of them use. All
+capabilities have the same top level. A capability omits the modules that it does not need; a large one is a package."""
 
 
 class Handler(NamedTuple):
@@ -118,15 +136,20 @@ FLOWS = (
 
 
 def render_page() -> str:
-    """The flows, and a table of each capability's functions and services."""
+    """The common top level, the flows, and each capability's map, functions and services."""
     handlers: dict[str, Handler] = {}
     sections = []
     for capability in load_catalog().capabilities:
-        if own_handlers := list(iter_handlers(capability)):
+        directory = PACKAGE / capability.name.replace("-", "_")
+        if directory.is_dir():
+            own_handlers = list(iter_handlers(capability))
             handlers |= {handler.name: handler for handler in own_handlers}
-            sections.append(_render_capability(capability, own_handlers))
+            sections.append(f"## {capability.name}\n\n{capability.summary}.\n\n{_render_map(directory)}")
+            if own_handlers:
+                sections.append(_render_handlers(capability, own_handlers))
+    top_level = table(("module", "content"), ((f"`{name}.py`", content) for name, content in STANDARD_MODULES.items()))
     diagrams = [render_flow(flow, handlers) for flow in FLOWS]
-    return "\n\n".join((HEAD, INTRODUCTION, *diagrams, *sections))
+    return "\n\n".join((HEAD, INTRODUCTION, top_level, *diagrams, *sections))
 
 
 def iter_handlers(capability: Capability) -> Iterator[Handler]:
@@ -150,7 +173,25 @@ def _list_topics(event_types: Iterable[type[Event]]) -> list[str]:
     return list(dict.fromkeys(event_type.__event__.topic for event_type in event_types))
 
 
-def _render_capability(capability: Capability, handlers: Iterable[Handler]) -> str:
+def _render_map(directory: Path) -> str:
+    """Lists a capability's standard modules, and then its other packages with the first lines of their docstrings."""
+    candidates = (directory / (name + suffix) for name in STANDARD_MODULES for suffix in (".py", "/__init__.py"))
+    lines = ["- " + ", ".join(_render_link(path) for path in candidates if path.exists())]
+    for path in sorted(directory.glob("*/__init__.py")):
+        if path.parent.name not in STANDARD_MODULES:
+            docstring = ast.get_docstring(ast.parse(path.read_text())) or ""
+            lines.append(f"- {_render_link(path)}: {docstring.splitlines()[0]}")
+    return "\n".join(lines)
+
+
+def _render_link(module: Path) -> str:
+    target = module.relative_to(PACKAGE.parent)
+    if module.name == "__init__.py":
+        return f"[`{module.parent.name}/`]({target.parent}/)"
+    return f"[`{module.name}`]({target})"
+
+
+def _render_handlers(capability: Capability, handlers: Iterable[Handler]) -> str:
     assert capability.handlers is not None
     path = capability.handlers.replace(".", "/") + ".py"
     rows = (
@@ -164,7 +205,7 @@ def _render_capability(capability: Capability, handlers: Iterable[Handler]) -> s
         for handler in handlers
     )
     head = ("name", "code", "what it does", "reads", "writes")
-    return f"## {capability.name}\n\n{capability.summary}.\n\n{table(head, rows)}"
+    return table(head, rows)
 
 
 def render_flow(flow: Flow, handlers: Mapping[str, Handler]) -> str:

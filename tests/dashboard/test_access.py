@@ -30,8 +30,8 @@ from sixfold.dashboard.panel import Panel, View
 from sixfold.files import system_file
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.git.api import commits
-from sixfold_functions.git.dashboard import files
-from sixfold_functions.git.dashboard.job import Job
+from sixfold_functions.git.file_browser import files
+from sixfold_functions.git.file_browser.job import Job
 from sixfold_functions.mysql import topics as databases
 from sixfold_functions.pipeline.build import directories, logs
 

@@ -14,8 +14,8 @@ from tests.support import buses
 
 from sixfold.dashboard.blocks import Document, Element, Source, Span, link
 from sixfold_functions.git import client, object_database
-from sixfold_functions.git.dashboard import last_commits, renderer, rendering
-from sixfold_functions.git.dashboard.job import Job
+from sixfold_functions.git.file_browser import last_commits, renderer, rendering
+from sixfold_functions.git.file_browser.job import Job
 
 ROOT = link("web", "repositories", name="web", ref="topic/one")
 

@@ -56,6 +56,35 @@ def test_a_capability_names_those_whose_clients_it_calls() -> None:
     assert {name: needs for name, needs in declared.items() if needs} == called
 
 
+def list_capability_packages() -> dict[str, capability.Capability]:
+    """Sixfold's capabilities by their packages. The audit trail is a part of KMS with commands of its own."""
+    packages = {}
+    for installed in capability.discover():
+        name = "kms.audit" if installed.name == "audit" else installed.name.replace("-", "_")
+        packages[f"sixfold_functions.{name}"] = installed
+    return packages
+
+
+def test_the_functions_directory_has_only_the_capabilities_and_one_shared_package() -> None:
+    directory = ROOT / "functions" / "sixfold_functions"
+    names = {path.relative_to(directory).parts[0] for path in SOURCES if path.is_relative_to(directory)}
+    capability_names = {package.split(".")[1] for package in list_capability_packages()}
+    assert names == {*capability_names, "shared", "__init__.py"}
+
+
+def test_each_capability_has_its_parts_in_the_standard_modules() -> None:
+    for package, installed in list_capability_packages().items():
+        references_by_module = {
+            "handlers": [installed.handlers],
+            "routes": [installed.routes],
+            "panels": list(installed.panels),
+            "topics": [installed.topics],
+        }
+        for module, references in references_by_module.items():
+            for reference in filter(None, references):
+                assert reference.partition(":")[0] == f"{package}.{module}"
+
+
 def test_no_command_writes_a_catalog() -> None:
     """A command calls an operation of the API, which checks, locks and audits the change."""
     write = re.compile(r"\b(?:\w*catalog|STORE)\.(?:write|lock)\b|catalog import .*\b(?:write|lock|STORE)\b")

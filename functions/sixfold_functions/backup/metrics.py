@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 
 from sixfold import clock as clocks
-from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
-from sixfold.telemetry.metrics import Metric, MetricSource, Sample
+from sixfold.telemetry.metrics import Metric, Sample
 from sixfold_functions.backup import settings
 
 AGE = Metric("sixfold_backup_age_seconds", "gauge", "Age of the system's last backed-up second; normally below 10.")
 METRICS = (AGE,)
-
-
-def routes(gateway: Gateway) -> list[Route]:
-    """Adds the metric for the backup's age to the gateway. Returns an empty list, because it adds no HTTP route."""
-    gateway.sources.append(MetricSource(METRICS, functools.partial(collect_samples, gateway.process)))
-    return []
 
 
 async def collect_samples(process: Process) -> Sequence[Sample]:

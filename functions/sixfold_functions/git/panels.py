@@ -27,8 +27,8 @@ from sixfold.dashboard.blocks import (
 from sixfold.dashboard.panel import Panel, View
 from sixfold.gateway.problems import Problem
 from sixfold_functions.git import access, catalog, client, object_database
-from sixfold_functions.git.dashboard.files import FilesPage
-from sixfold_functions.git.dashboard.repository import (
+from sixfold_functions.git.file_browser.files import FilesPage
+from sixfold_functions.git.file_browser.repository import (
     get_revision,
     get_tags,
     is_allowed,

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterator, Sequence
 
-from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
-from sixfold.telemetry.metrics import Metric, MetricSource, Sample
+from sixfold.telemetry.metrics import Metric, Sample
 from sixfold_events.types.mysql import DatabaseServerReported
 from sixfold_functions.mysql import client, election, topics
 
@@ -36,12 +34,6 @@ _ACTIVITY = {
     ),
 }
 METRICS = (UP, PRIMARY, LAG, *_ACTIVITY.values(), DIFFERENT_SETTINGS)
-
-
-def routes(gateway: Gateway) -> list[Route]:
-    """Adds the databases' metrics to the gateway. Returns an empty list, because there are no HTTP routes."""
-    gateway.sources.append(MetricSource(METRICS, functools.partial(collect_samples, gateway.process)))
-    return []
 
 
 async def collect_samples(process: Process) -> Sequence[Sample]:

@@ -25,7 +25,7 @@ from sixfold_events.types.mysql import (
 DATABASES = TopicSpec(name="mysql.databases", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 BACKUPS = TopicSpec(name="mysql.backups", partitions=1, cleanup=Cleanup.COMPACT, retention_ms=None)
 REJECTED_ROWS = TopicSpec(name="mysql.rejected-rows", partitions=1, retention_ms=30 * 24 * 3_600_000)
-SPECS = (REJECTED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000))
+TOPICS = (REJECTED_ROWS, BACKUPS, DATABASES, TopicSpec(name="mysql.servers", partitions=1, retention_ms=3_600_000))
 SERVERS_MAX = 16
 """Maximum number of servers in one database: a primary and 15 replicas, as in Aurora."""
 RETRY_S = 0.2

@@ -8,7 +8,7 @@ TOPIC = "registry.state"
 SCHEMA_BYTES_MAX = 1_000_000
 """Maximum size of a schema. Confluent's registry has about the same limit, Kafka's default for a record."""
 
-topics = (
+TOPICS = (
     # One partition, so that all readers see the changes in the same order.
     TopicSpec(
         name=TOPIC,

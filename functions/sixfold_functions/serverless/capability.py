@@ -37,5 +37,5 @@ capability = Capability(
     handlers="sixfold_functions.serverless.handlers",
     events=("sixfold_events.types.serverless",),
     panels=("sixfold_functions.serverless.panels:panel",),
-    topics="sixfold_functions.serverless.catalog:TOPICS",
+    topics="sixfold_functions.serverless.topics:TOPICS",
 )

@@ -49,4 +49,3 @@ class Status(Entries):
 
 STORE = Store(ServerlessCatalogChanged, Catalog)
 STATUS = Store(ServerlessStatusChanged, Status)
-TOPICS = (STORE.topic, STATUS.topic)

@@ -25,8 +25,8 @@ capability = Capability(
     ),
     handlers="sixfold_functions.volume.handlers",
     events=("sixfold_events.types.volume",),
-    topics="sixfold_functions.volume.topics:DEFAULT_SPECS",
-    routes="sixfold_functions.volume.metrics:routes",
+    topics="sixfold_functions.volume.topics:TOPICS",
+    routes="sixfold_functions.volume.routes:routes",
     panels=("sixfold_functions.volume.panels:panel",),
     commands="sixfold_functions.volume.cli:app",
     formats=(

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterator, Sequence
 
-from sixfold.gateway.routes import Gateway, Route
 from sixfold.process import Process
-from sixfold.telemetry.metrics import Metric, MetricSource, Sample
+from sixfold.telemetry.metrics import Metric, Sample
 from sixfold_functions.volume.client import VolumeClient
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.status import VolumeState
@@ -32,12 +30,6 @@ BACKUP_SILENT = Metric(
     "Time since the last report of the backup, which sends one every 30 s.",
 )
 METRICS = (WRITABLE, DURABLE, NODE_UP, NODE_LAG, NODE_LOG, NODE_FREE, BACKUP_SILENT)
-
-
-def routes(gateway: Gateway) -> list[Route]:
-    """Adds the volume's metrics to the gateway. Returns an empty list, because there are no HTTP routes."""
-    gateway.sources.append(MetricSource(METRICS, functools.partial(collect_samples, gateway.process)))
-    return []
 
 
 async def collect_samples(process: Process) -> Sequence[Sample]:

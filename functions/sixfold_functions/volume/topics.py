@@ -88,7 +88,7 @@ def check_name(volume: str) -> None:
         )
 
 
-DEFAULT_SPECS = build_specs()
+TOPICS = build_specs()
 
 
 async def read_last_records(bus: Bus, topic: str, count: int) -> list[Record]:

@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 
 from sixfold.capability import Problem
 from sixfold.process import Process
-from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE, TOPICS
+from sixfold_functions.serverless.catalog import FUNCTIONS, STATUS, STORE
 from sixfold_functions.serverless.host.desired import Workload, list_workloads
 from sixfold_functions.serverless.model import FunctionStatus
+from sixfold_functions.serverless.topics import TOPICS
 
 GROUP_DELAY = "group.initial.rebalance.delay.ms"
 

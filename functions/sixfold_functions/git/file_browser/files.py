@@ -30,8 +30,8 @@ from sixfold.dashboard.panel import View
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold_functions.git import client, object_database
-from sixfold_functions.git.dashboard import last_commits, rendering, repository
-from sixfold_functions.git.dashboard.job import Job
+from sixfold_functions.git.file_browser import last_commits, rendering, repository
+from sixfold_functions.git.file_browser.job import Job
 from sixfold_functions.git.object_database import Commit
 from sixfold_functions.git.storage import lfs
 

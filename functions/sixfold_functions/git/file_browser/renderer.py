@@ -27,7 +27,7 @@ from pygments.util import ClassNotFound
 
 from sixfold import platform
 from sixfold.dashboard.blocks import Document, Element, Link, Source, Span, link
-from sixfold_functions.git.dashboard.job import Job
+from sixfold_functions.git.file_browser.job import Job
 
 MEMORY_BYTES_MAX = 512 << 20
 DEPTH_MAX = 40

@@ -14,13 +14,13 @@ import msgspec
 
 from sixfold.dashboard.blocks import Document, Source
 from sixfold.process import Process
-from sixfold_functions.git.dashboard.job import Job
+from sixfold_functions.git.file_browser.job import Job
 
 PROCESSES_MAX = 4
 """Maximum number of renderers of one gateway at a time."""
 TIMEOUT_S = 20.0
 """Timeout for one text, including the wait for a free process. `Job.cpu_s_max` usually ends a renderer earlier."""
-_COMMAND = (sys.executable, "-P", "-m", "sixfold_functions.git.dashboard.renderer")
+_COMMAND = (sys.executable, "-P", "-m", "sixfold_functions.git.file_browser.renderer")
 
 
 def _create_process_limit(process: Process) -> asyncio.Semaphore:

@@ -1,0 +1,7 @@
+"""Settings of the serverless topics that differ from the defaults."""
+
+from __future__ import annotations
+
+from sixfold_functions.serverless.catalog import STATUS, STORE
+
+TOPICS = (STORE.topic, STATUS.topic)
