@@ -74,7 +74,7 @@ def test_the_functions_directory_has_only_the_capabilities_and_one_shared_packag
 
 def test_each_capability_has_its_parts_in_the_standard_modules() -> None:
     for package, installed in list_capability_packages().items():
-        references_by_module = {
+        references_by_module: dict[str, list[str | None]] = {
             "handlers": [installed.handlers],
             "routes": [installed.routes],
             "panels": list(installed.panels),

@@ -61,7 +61,7 @@ async def test_two_gateways_at_once_give_each_schema_a_version_of_its_own(bus_lo
 @pytest.mark.parametrize(("order", "subject"), [("purge first", "b"), ("purge last", "b"), ("purge last", "a")])
 async def test_a_schema_that_is_purged_and_registered_at_once_keeps_its_text(order: str, subject: str) -> None:
     sent = subjects.parse_schema(build_body(schema("R")))
-    async with Harness(events=[SchemaRegistered, SubjectChanged], topics=topics.topics) as harness:
+    async with Harness(events=[SchemaRegistered, SubjectChanged], topics=topics.TOPICS) as harness:
         store = Store(harness.process)
         await store.write(lambda state, now_ms: subjects.register(state, "a", sent, now_ms))
         await store.write(lambda state, now_ms: subjects.delete_subject(state, "a", now_ms, permanent=False))
