@@ -21,6 +21,7 @@ from sixfold.bus.reader import SchemaLookup, TopicView, end_offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.concurrency.tasks import race
 from sixfold.declaration.topology import Topology
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
@@ -160,15 +161,11 @@ class Process:
 
     async def unless_stopped(self, work: Coroutine[Any, Any, T]) -> T | None:
         """Returns the result of `work`, or cancels it and returns None if the process is asked to stop first."""
-        work_task = asyncio.ensure_future(work)
-        stop_task = asyncio.ensure_future(self.stopping.wait())
-        try:
-            await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
-            return work_task.result() if work_task.done() else None
-        finally:
-            for task in (work_task, stop_task):
-                task.cancel()
-            await asyncio.gather(work_task, stop_task, return_exceptions=True)
+
+        async def wait_for_stop() -> None:
+            await self.stopping.wait()
+
+        return await race(work, wait_for_stop())
 
     def require_bus(self) -> Bus:
         """Returns the open bus. Only for processes that have one."""

@@ -169,3 +169,17 @@ def test_a_plain_install_reads_records_of_every_codec() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert needed
     assert needed <= {re.split(r"\W", requirement)[0] for requirement in project["dependencies"]}
+
+
+def test_no_cancellation_is_suppressed() -> None:
+    """Around `await task`, that also swallows a cancellation of the caller. A workflow's loop awaits nothing there."""
+    places = [
+        f"{path.relative_to(ROOT)}:{node.lineno}"
+        for path in SOURCES
+        if path.relative_to(ROOT).parts[0] in ("events", "runtime", "functions")
+        if path != ROOT / "runtime/sixfold/workflows/loop.py"
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("suppress")
+        if any(ast.unparse(argument).endswith(("CancelledError", "BaseException")) for argument in node.args)
+    ]
+    assert not places, f"use sixfold.concurrency.tasks.cancel_and_wait in {places}"

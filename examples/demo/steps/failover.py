@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import os
 import signal
@@ -12,6 +11,8 @@ from typing import Any
 from examples.demo.context import Demo
 from examples.demo.programs import Program
 from examples.demo.system import CLOCK, StepError, deadline, spawn
+
+from sixfold.concurrency.tasks import cancel_and_wait
 
 DATABASE = "shop"
 ROWS = 200
@@ -73,9 +74,7 @@ async def kill_primary(demo: Demo) -> str:
         demo.log(f"$ kill -9 {old_primary['pid']}  # server {old_primary['server']}, while a client commits rows")
         await _wait_for_commits(demo, writer, len(writer.acknowledged) + ROWS)
     finally:
-        writing.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await writing
+        await cancel_and_wait(writing, reraise=True)
 
     new_primary = await _wait_for_primary(demo)
     if writer.resumed_s is None or new_primary["server"] == old_primary["server"]:

@@ -21,6 +21,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.object_store import Store
 from sixfold.process import Process
 from sixfold_functions.backup import archive, journal, settings, volumes
@@ -128,8 +129,7 @@ class BackupWriter:
             if recorder is not None:
                 recorder.abandoned = True
         if self._housekeeping is not None:
-            self._housekeeping.cancel()
-            await asyncio.gather(self._housekeeping, return_exceptions=True)
+            await cancel_and_wait(self._housekeeping)
 
     async def discard(self) -> bool:
         """Deletes uploads that no restore point names. Call it after `close`. Returns whether there were any."""
@@ -390,7 +390,5 @@ async def run(process: Process) -> None:
         if service_task.done():
             service_task.result()
     finally:
-        for task in (service_task, stop_task):
-            task.cancel()
-        await asyncio.gather(service_task, stop_task, return_exceptions=True)
+        await cancel_and_wait(service_task, stop_task)
         await service.close()

@@ -22,6 +22,7 @@ from starlette.types import Receive, Scope, Send
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus import Record, Start
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
 from sixfold.files import content_store
 from sixfold.gateway import Gateway, Principal, Route
@@ -235,9 +236,7 @@ class AgentCommandQueue:
         self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._release())]
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     async def wait(self, instance: str, after: int, wait_s: float) -> list[messages.Envelope]:
         """Returns the instance's unexpired commands after offset `after`. Waits up to `wait_s` seconds for one."""

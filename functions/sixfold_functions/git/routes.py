@@ -6,7 +6,6 @@ Source of the paths: git's `gitprotocol-http`; `/v1/repos` is AWS CodeCommit's.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 
 import msgspec
@@ -14,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from sixfold import errors
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.permissions import NoPermission
 from sixfold_functions.git import client
@@ -63,10 +63,7 @@ def routes(gateway: Gateway, settings: GitSettings | None = None) -> Sequence[Ro
         tasks.append(asyncio.create_task(ssh.run(), name="git.ssh"))
 
     async def stop() -> None:
-        for task in tasks:
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+        await cancel_and_wait(*tasks, reraise=True)
 
     gateway.on_start.append(start)
     gateway.on_stop.append(stop)

@@ -9,7 +9,6 @@ others. Rejected calls with a valid credential are always recorded.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import json
 import uuid
@@ -22,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.auth.credentials import Principal
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -217,9 +217,7 @@ class RejectedCallLog:
     async def close(self) -> None:
         """Writes one audit record with the number of rejected calls that were not recorded individually."""
         if self._summary_task is not None:
-            self._summary_task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._summary_task
+            await cancel_and_wait(self._summary_task, reraise=True)
         await self._record_summary()
 
     async def _summarize_after(self, wait_s: float) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from sixfold import errors
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -111,8 +112,7 @@ async def serve_credentials(
         try:
             yield variables
         finally:
-            renewal_task.cancel()
-            await asyncio.gather(renewal_task, return_exceptions=True)
+            await cancel_and_wait(renewal_task)
     finally:
         os.close(descriptor)
 

@@ -25,6 +25,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import LATEST, Bus, BusError, Consumer, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.publisher import Publisher
 from sixfold_events import DecodeError
@@ -80,7 +81,7 @@ class KeyRequestClient:
         partitions = [TopicPartition(REPLIES_TOPIC, index) for index in range(spec.partitions)]
         self._exits.push_async_callback(self._consumer_exits.aclose)
         reader_task = asyncio.create_task(self._read(await self._open(partitions), partitions), name="kms.client")
-        self._exits.push_async_callback(_stop, reader_task)
+        self._exits.push_async_callback(cancel_and_wait, reader_task, reraise=True)
         return self
 
     async def __aexit__(
@@ -161,12 +162,6 @@ def _raise_for_error(reply: KeyReplied) -> KeyReplied:
     if reply.error_code:
         raise KmsError(reply.error_code, reply.error_message)
     return reply
-
-
-async def _stop(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await task
 
 
 __all__ = [

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_functions.mysql.errors import DatabaseError
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.rows.tables import Name, parse_table_name
@@ -95,8 +96,7 @@ class BulkInsertGuard:
         try:
             yield
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)  # `check` reports a broken connection
+            await cancel_and_wait(task)  # `check` reports a broken connection
 
     async def check(self, events: list[bytes]) -> None:
         """Raises DatabaseError if the next `events` of the binlog must not be stored. Their commits must still wait."""

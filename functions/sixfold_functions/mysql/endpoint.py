@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Literal, cast
 
 from sixfold import platform
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined, DatabaseServerReported
 from sixfold_functions.mysql import connection_ids, election, engine, proxy_protocol, topics
@@ -230,9 +231,7 @@ class Endpoint:
                     client.transport.abort()
 
     async def _close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _accept(self, kind: EndpointKind, client: _ProxySocket) -> None:
         if len(self._tasks) >= CONNECTIONS_MAX:

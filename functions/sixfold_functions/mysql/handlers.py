@@ -6,6 +6,7 @@ import asyncio
 import functools
 
 from sixfold import errors, service
+from sixfold.concurrency.tasks import race
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import instances, topics
@@ -72,7 +73,7 @@ async def run_server(process: Process) -> None:
             directory = topics.get_database_directory(process.data_dir, database.name) / "servers" / name
             mariadb = engine.Engine(programs, directory, database_keys, process.clock)
             server_monitor = monitor.Monitor(local_member, mariadb)
-            await member.race(local_member.run(server.Server(local_member, mariadb).serve), server_monitor.run())
+            await race(local_member.run(server.Server(local_member, mariadb).serve), server_monitor.run())
 
     await keys.run_with_keys(process, run)
 

@@ -5,7 +5,6 @@ Source: RFC 5869 (HKDF).
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import datetime
 import ipaddress
@@ -24,6 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from sixfold import platform
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import race
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import topics
@@ -186,17 +186,7 @@ async def run_with_keys(process: Process, run: Callable[[DatabaseDefined, Keys],
     """
     database = await topics.load_definition(process, process.options.get("database", ""))
     if database_keys := await process.unless_stopped(unlock(process, database)):
-        await _run_until_first_ends(run(database, database_keys), _follow_rotations(process, database, database_keys))
-
-
-async def _run_until_first_ends(*coroutines: Coroutine[Any, Any, None]) -> None:
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        await next(asyncio.as_completed(tasks))
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await race(run(database, database_keys), _follow_rotations(process, database, database_keys))
 
 
 async def _follow_rotations(process: Process, database: DatabaseDefined, keys: Keys) -> None:

@@ -12,13 +12,14 @@ import contextlib
 import secrets
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import structlog
 
 from sixfold import clock as clocks
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import race
 from sixfold.files.object_store import StoreError
 from sixfold.process import Process, run_with_restarts
 from sixfold_events.types.mysql import (
@@ -38,7 +39,6 @@ from sixfold_functions.mysql.replication.log import RETRY_S, EventBatch, Transac
 from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.volume import client as volumes
 
-T = TypeVar("T")
 REPORT_S = election.REPORT_MS / 1000
 CLAIM_TIMEOUT_S = 5.0
 """A server withdraws a claim that has not come back from the bus within this time, because the others wait for it."""
@@ -46,18 +46,6 @@ _LOCAL_USER = "local"
 _LAG_STEP_MS = 50
 _LASTING_ERRORS = (DatabaseError, OSError, StoreError, volumes.ObjectDamagedError, volumes.BackupError)
 """Errors that count as failures of a server. The bus and the volume recover by themselves."""
-
-
-async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Returns the result of the coroutine that ends first, or raises its error. Cancels the others."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        finished, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task in finished).result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class BinlogFeed:

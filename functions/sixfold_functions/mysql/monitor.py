@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from sixfold.concurrency.tasks import race
 from sixfold_events.types.mysql import ServerActivity
 from sixfold_functions.mysql import election, scheduler, settings, topics
 from sixfold_functions.mysql.engine import LOG_BYTES_MAX, Engine
 from sixfold_functions.mysql.errors import ProtocolError, SqlError
-from sixfold_functions.mysql.member import Member, race
+from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication.protocol import Connection
 
 SAMPLE_S = 1.0

@@ -17,11 +17,12 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from sixfold import platform
+from sixfold.concurrency.tasks import race
 from sixfold.errors import SixfoldError
 from sixfold_events.types.mysql import ExternalPrimary
 from sixfold_functions.mysql import election
 from sixfold_functions.mysql.errors import DatabaseError, PositionError, ProtocolError, SqlError
-from sixfold_functions.mysql.member import Member, race
+from sixfold_functions.mysql.member import Member
 from sixfold_functions.mysql.replication import binlog, protocol
 from sixfold_functions.mysql.replication.binlog import START, Gtid
 from sixfold_functions.mysql.replication.binlog_server import ER_CANNOT_READ_BINLOG

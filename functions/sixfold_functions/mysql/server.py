@@ -12,13 +12,14 @@ import itertools
 from collections.abc import AsyncIterator
 
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold_functions.mysql import addresses, election, health, proxy_protocol, topics
 from sixfold_functions.mysql.backup import primary, snapshots
 from sixfold_functions.mysql.comparison.ddl import DdlHistory
 from sixfold_functions.mysql.comparison.verdict import Verification
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import ApplyError, DatabaseError, DivergedError, EngineError, PositionError
-from sixfold_functions.mysql.member import REPORT_S, ComparisonTriggers, Member, race
+from sixfold_functions.mysql.member import REPORT_S, ComparisonTriggers, Member
 from sixfold_functions.mysql.replication.binlog import START, Gtid
 from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.volume import client as volumes
@@ -207,8 +208,7 @@ class Server:
         try:
             await self._follow(election_task)
         finally:
-            election_task.cancel()
-            await asyncio.gather(election_task, return_exceptions=True)
+            await cancel_and_wait(election_task)
         if not self._process.stopping.is_set():
             await race(member.lead(self._lead), self._delay_stop_if_primary())
 

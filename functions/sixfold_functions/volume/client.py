@@ -26,6 +26,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import UsageError
 from sixfold_events.type_registry import TypeRegistry
@@ -247,9 +248,7 @@ class VolumeClient:
 
     async def _stop_listening(self) -> None:
         tasks = [task for task in (self._listener, self._rotations) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     async def _listen(self, consumer: Consumer) -> None:
         try:

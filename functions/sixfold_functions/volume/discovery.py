@@ -22,6 +22,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import reader
 from sixfold.bus.base import LATEST, Bus, Consumer, Record, TopicPartition
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
     VolumeMembersAnnounced,
@@ -129,8 +130,7 @@ class MembershipListener:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
 
     async def _listen(self, consumer: Consumer) -> None:
         try:

@@ -13,6 +13,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import LATEST, Bus, BusError, TopicPartition
 from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -105,8 +106,7 @@ class NodeClient:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_and_wait(self._task)
         await self._consumer.__aexit__(None, None, None)
 
     async def _listen(self) -> None:
@@ -214,9 +214,7 @@ class NodeClient:
                 except (NodeUnavailableError, CorruptLogError, BusError):
                     continue
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
         raise NodeUnavailableError(
             f"volume {self.volume}: no available node has LSN {lsn}; start the others: {placement.start_command(self.volume)}"
         )
@@ -330,9 +328,7 @@ class ReadAhead:
         """Cancels all requests in flight."""
         tasks = [prefetch.task for prefetch in self._prefetches]
         self._prefetches.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 def _retrieve_error(task: asyncio.Task[BatchReply | None]) -> None:

@@ -27,6 +27,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.concurrency.pending_replies import PendingReplies
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.invocation import request_reply
 from sixfold.state import queries
 from sixfold.workflows import client as workflow_client
@@ -267,9 +268,7 @@ class Client:
     async def _stop_reading(self) -> None:
         task, self._read_task = self._read_task, None
         if task is not None:
-            task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+            await cancel_and_wait(task, reraise=True)
 
     async def _read(self, started: asyncio.Future[None]) -> None:
         partition = TopicPartition(topics.REPLIES.name, self._partition)

@@ -14,6 +14,7 @@ from typing import NamedTuple, Protocol
 from sixfold import encryption, errors
 from sixfold.bus import open_bus, supports_static_membership
 from sixfold.client.async_client import Client, FunctionStoppedError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction, DuplicateFunctionError
 from sixfold.process import Process
 from sixfold.schema_registry.resolver import open_schemas
@@ -186,8 +187,7 @@ async def _run_functions(
         if task.done():
             task.result()
     except BaseException:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+        await cancel_and_wait(task)
         raise
     try:
         yield check

@@ -21,6 +21,7 @@ from sixfold import errors, publisher
 from sixfold.bus.base import BusUnavailableError, Position
 from sixfold.client.async_client import Client
 from sixfold.client.sync_handle import SyncRunHandle
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events import AnyEvent, Tombstone
 
 if TYPE_CHECKING:
@@ -74,9 +75,7 @@ class LoopThread:
 
     async def _cancel_tasks(self) -> None:
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
         await self._loop.shutdown_asyncgens()
 
 

@@ -21,6 +21,7 @@ from sixfold import capability, errors
 from sixfold.auth.credentials import Verifier
 from sixfold.capability import Capability
 from sixfold.catalog import Catalog
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import dashboard_routes, events_api, monitoring_api, problems
 from sixfold.gateway.auth import Authentication
@@ -118,9 +119,7 @@ def _schedule_garbage_collection(gateway: Gateway, capabilities: Sequence[Capabi
         tasks.append(asyncio.create_task(garbage_collection.run_periodically(gateway.process, capabilities), name="gc"))
 
     async def stop() -> None:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
     if any(provider.garbage for provider in capabilities):
         gateway.on_start.append(start)

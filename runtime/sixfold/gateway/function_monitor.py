@@ -18,6 +18,7 @@ from sixfold.bus import reader
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.catalog import Catalog
 from sixfold.concurrency.single_flight import SingleFlightLock
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway.function_status import Backlog, FunctionStatus, ProcessReports, StallDetector, compute_statuses
 from sixfold.gateway.oldest_records import OldestRecordTimes
 from sixfold.process import Process
@@ -69,9 +70,7 @@ class FunctionMonitor:
 
     async def stop(self) -> None:
         """Stops reading reports and checking the bus."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     async def get_statuses(self) -> tuple[list[FunctionStatus], Lags]:
         """Returns the status of every function, and the lag of each by partition if the bus reports it."""

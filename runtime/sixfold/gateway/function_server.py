@@ -21,6 +21,7 @@ from starlette.types import ASGIApp
 from sixfold.auth import credentials
 from sixfold.bus.base import Bus, ClusterChangedError
 from sixfold.catalog import SYSTEM, Catalog
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway import app, server
 from sixfold.gateway.monitoring_api import MonitoringApi
@@ -157,9 +158,7 @@ class Probes:
         self._tasks = [asyncio.create_task(self._watch_bus(), name="watch the bus")]
 
     async def _stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     async def _watch_bus(self) -> None:
         bus = self._process.require_bus()

@@ -19,6 +19,7 @@ from sixfold import clock as clocks
 from sixfold import errors, zones
 from sixfold.auth.credentials import Principal
 from sixfold.catalog import Catalog
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import function_status
 from sixfold.gateway.function_monitor import FunctionMonitor
 from sixfold.gateway.problems import Problem
@@ -110,9 +111,7 @@ class MonitoringApi:
         self._reporting = [asyncio.create_task(self._reporter.run(), name="report requests")]
 
     async def _stop(self) -> None:
-        for task in self._reporting:
-            task.cancel()
-        await asyncio.gather(*self._reporting, return_exceptions=True)
+        await cancel_and_wait(*self._reporting)
         await self._reporter.finish()
 
     async def _serve_health(self, request: Request) -> Response:

@@ -19,6 +19,7 @@ from starlette.types import ASGIApp
 
 from sixfold import clock as clocks
 from sixfold.catalog import Catalog, load_catalog
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.gateway import tls_port
 from sixfold.gateway.app import create_app
 from sixfold.gateway.http_protocol import BoundedProtocol, create_protocol_class
@@ -168,12 +169,8 @@ class _Server(uvicorn.Server):
                     self.should_exit = True
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        for task in self._accepting:
-            task.cancel()
-        await asyncio.gather(*self._accepting, return_exceptions=True)
-        for task in self._handshakes:
-            task.cancel()
-        await asyncio.gather(*self._handshakes, return_exceptions=True)
+        await cancel_and_wait(*self._accepting)
+        await cancel_and_wait(*self._handshakes)
         await super().shutdown(sockets)
 
     async def _connect(self, connection: socket.socket) -> None:

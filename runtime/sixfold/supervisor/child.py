@@ -19,6 +19,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
@@ -221,9 +222,7 @@ class Child:
 
     async def close(self) -> None:
         """Cancels this object's remaining asyncio tasks. Call it after the child process has ended."""
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def apply(self, event: ChildEvent) -> None:
         """Moves the child process to its next state for `event`.
@@ -320,8 +319,7 @@ class Child:
                 self._signal(signal.SIGTERM)
             monitor_task = self._start_task(self._monitor(supervisor_end))
             code = await self._process.wait()
-            monitor_task.cancel()
-            await asyncio.gather(monitor_task, return_exceptions=True)
+            await cancel_and_wait(monitor_task)
             return code
 
     async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:

@@ -17,6 +17,7 @@ import msgspec
 import structlog
 
 from sixfold import errors, platform
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 
 Action = Literal["start", "stop", "remove", "plan", "status", "down"]
@@ -266,9 +267,7 @@ class ControlServer:
     async def __aexit__(self, *_: object) -> None:
         if self._server is not None:
             self._server.close()
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         (self._data_dir / DIRECTORY / SOCKET).unlink(missing_ok=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -21,6 +21,7 @@ from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus import open_bus, supports_static_membership
 from sixfold.bus.base import Bus, ClusterChangedError, FatalBusError, TopicSpec
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files.lock import FileLock, LockHeldError
 from sixfold.process import REPLACED_CODE, Process, tune_gc
 from sixfold.supervisor import control
@@ -253,9 +254,7 @@ async def watch_bus(process: Process, marker: _ReadyMarker | None = None) -> Asy
     try:
         yield
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
     if changes:
         raise changes[0]
 

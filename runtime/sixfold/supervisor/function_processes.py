@@ -22,6 +22,7 @@ import structlog
 
 from sixfold import bus, platform
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.supervisor import control, entrypoint, member_names, spawn
@@ -222,9 +223,7 @@ async def _run_until_stopped(
             await asyncio.wait([stop_requested, tasks[-1]], return_when=asyncio.FIRST_COMPLETED)
         return 0 if stopping.is_set() else 1
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 async def _start(child: Child) -> None:

@@ -20,6 +20,7 @@ from sixfold import bus, clock_guard, errors, zones
 from sixfold import clock as clocks
 from sixfold.auth import credentials
 from sixfold.catalog import Catalog
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
 from sixfold.supervisor import control, entrypoint, forkserver, formats, listener, plan, spawn
@@ -113,14 +114,14 @@ class Supervisor:
             credentials.bootstrap(data_dir)
             guard = clock_guard.ClockGuard(data_dir, self._clock)
             stack.callback(guard.save)
-            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(guard.run()))
+            stack.push_async_callback(cancel_and_wait, asyncio.create_task(guard.run()), reraise=True)
             self._listen = listen
             await self.plan()
             system_file.write(data_dir, self._describe_system())
             stack.callback(system_file.clear, data_dir)
             await stack.enter_async_context(ControlServer(data_dir, self))
             stack.push_async_callback(self._stop_all)
-            stack.push_async_callback(_cancel_and_wait, asyncio.create_task(self._start_all()))
+            stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._start_all()), reraise=True)
             await self.stopping.wait()
             _notify(self._status_listener.on_stopping)
 
@@ -349,9 +350,3 @@ async def _hold_supervisor_lock(data_dir: Path, clock: clocks.Clock) -> AsyncIte
                 holder=error.holder,
             ) from error
         yield
-
-
-async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await task

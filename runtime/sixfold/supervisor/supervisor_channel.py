@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, MutableMapping
 
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import cancel_and_wait
 
 VARIABLE = "SIXFOLD_LIFELINE_FD"
 """Socket that connects the process to its supervisor."""
@@ -142,5 +143,4 @@ async def wait_until_unresponsive(end: socket.socket) -> bool:
     except OSError:
         return False
     finally:
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)
+        await cancel_and_wait(reading)

@@ -28,6 +28,7 @@ from sixfold.bus.base import (
     TopicPartition,
     UnknownTopicError,
 )
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
 from sixfold.worker.partition import Partition
@@ -241,9 +242,7 @@ class RateLimiter:
             await asyncio.gather(*tasks)
         finally:
             self._claim_alarm.wake()
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def _follow(self, consumer: Consumer) -> None:
         async for records in reader.follow(consumer):

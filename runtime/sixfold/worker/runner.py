@@ -14,7 +14,7 @@ import faulthandler
 import os
 import random
 import threading
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Self
 
 import structlog
@@ -33,6 +33,7 @@ from sixfold.bus.base import (
     UnknownTopicError,
 )
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
@@ -384,9 +385,7 @@ async def _run_workers(
         with monitor:
             await asyncio.gather(*tasks)
     finally:
-        for task in (*tasks, reports):
-            task.cancel()
-        await asyncio.gather(*tasks, reports, return_exceptions=True)
+        await cancel_and_wait(*tasks, reports)
         await reporter.finish()
         for run in function_runners:
             running_functions.remove(run)
@@ -586,7 +585,7 @@ class FunctionRunner:
                         exc_info=unexpected,
                     )
                 self._on_change()
-                await _sleep(clock.sleep(wait_s), stopping)
+                await race(clock.sleep(wait_s), stopping.wait())
 
     def update_gauges(self) -> None:
         """Updates the metrics that show the function's current state."""
@@ -628,7 +627,7 @@ class FunctionRunner:
         counters.rate_limited = 0
         while True:
             delay_s = clocks.compute_tick_delay_s(self._bus_clock.monotonic(), self._settings.topics_s)
-            await _sleep(self._bus_clock.sleep(delay_s), stopping)
+            await race(self._bus_clock.sleep(delay_s), stopping.wait())
             if stopping.is_set():
                 return True
             with contextlib.suppress(BusUnavailableError, UnknownTopicError):
@@ -659,7 +658,7 @@ class FunctionRunner:
                     topics=missing,
                 )
             interval_s = topic_monitor.compute_interval_s(self._settings.topics_s, len(topics))
-            await _sleep(self._process.clock.sleep(interval_s), stopping)
+            await race(self._process.clock.sleep(interval_s), stopping.wait())
         return ()
 
 
@@ -698,12 +697,3 @@ class RunningFunctions:
         """Updates the metrics that show each function's current state, such as its number of running handlers."""
         for run in self._runners:
             run.update_gauges()
-
-
-async def _sleep(sleep: Coroutine[object, object, None], stopping: asyncio.Event) -> None:
-    """Returns when `sleep` has ended or `stopping` is set."""
-    tasks = [asyncio.ensure_future(sleep), asyncio.create_task(stopping.wait())]
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in tasks:
-        task.cancel()
-    await asyncio.wait(tasks)

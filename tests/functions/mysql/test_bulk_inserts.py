@@ -16,9 +16,9 @@ from tests.functions.mysql.test_recorder import Volume
 from tests.functions.mysql.test_replication import KEYS
 from tests.support.timeouts import HANG_TIMEOUT_S
 
+from sixfold.concurrency.tasks import race
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, SqlError
-from sixfold_functions.mysql.member import race
 from sixfold_functions.mysql.replication import protocol
 from sixfold_functions.mysql.replication.recorder import Recorder
 from sixfold_functions.shared import debian

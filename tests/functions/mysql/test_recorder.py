@@ -17,9 +17,9 @@ from tests.functions.mysql.test_replication import KEYS, ROWS, event, gtid_event
 from tests.support.timeouts import HANG_TIMEOUT_S
 
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import race
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import ProtocolError
-from sixfold_functions.mysql.member import race
 from sixfold_functions.mysql.replication import binlog, log, protocol, recorder
 from sixfold_functions.mysql.replication.binlog import START
 from sixfold_functions.shared import debian

@@ -11,6 +11,7 @@ from rich.table import Table
 from sixfold import clock as clocks
 from sixfold.bus import Start
 from sixfold.cli import output
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold_events.types.deploy import DeploymentChanged, DeploymentTargetChanged, Step
@@ -55,8 +56,7 @@ async def follow_changes(
         if deployment.targets:
             await targets
     finally:
-        targets.cancel()
-        await asyncio.gather(targets, return_exceptions=True)
+        await cancel_and_wait(targets)
     on_update(deployment)
     return deployment
 

@@ -16,6 +16,7 @@ import structlog
 
 from sixfold import platform
 from sixfold.bus import Bus
+from sixfold.concurrency.tasks import race
 from sixfold.errors import UsageError
 from sixfold.files import private_files
 from sixfold.process import Process
@@ -83,12 +84,7 @@ async def run(process: Process) -> None:
                         raise
                     structlog.get_logger().error("the old process continues", action="reload_failed", error=str(error))
                 process.ready()
-                waits = [
-                    asyncio.ensure_future(awaitable.wait()) for awaitable in (process.stopping, reload, children[-1])
-                ]
-                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-                for future in waits:
-                    future.cancel()
+                await race(process.stopping.wait(), reload.wait(), children[-1].wait())
         finally:
             await asyncio.gather(*map(_stop, children))
 

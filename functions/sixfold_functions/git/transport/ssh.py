@@ -24,6 +24,7 @@ import structlog
 
 from sixfold import errors
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 from sixfold.gateway import login_limit
 from sixfold.gateway.aws.service import Call
@@ -109,9 +110,7 @@ class SshServer:
         self._acceptor.close()
         for client in tuple(self.connections):
             client.connection.abort()
-        for task in self._sessions:
-            task.cancel()
-        await asyncio.gather(*self._sessions, return_exceptions=True)
+        await cancel_and_wait(*self._sessions)
 
     async def _handle_session(self, channel: asyncssh.SSHServerProcess[bytes]) -> None:
         """Runs the command of a session. An error goes to its stderr, which git shows."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import collections
 import contextlib
 import datetime
@@ -223,15 +222,15 @@ def tail(
     """
 
     async def run() -> None:
-        with contextlib.suppress(asyncio.CancelledError):
-            trail = await read_trail(ctx, None, archive)
-            trail.read_back(lambda part: len(part.entries) >= limit)
-            for entry in trail.entries[max(0, len(trail.entries) - limit) :]:
-                _print_entry(entry, as_json=as_json)
-            if follow:
-                await _follow(ctx, trail.end_offset, as_json=as_json)
+        trail = await read_trail(ctx, None, archive)
+        trail.read_back(lambda part: len(part.entries) >= limit)
+        for entry in trail.entries[max(0, len(trail.entries) - limit) :]:
+            _print_entry(entry, as_json=as_json)
+        if follow:
+            await _follow(ctx, trail.end_offset, as_json=as_json)
 
-    with Wait("waiting for new calls; stop with Ctrl-C" if follow else "reading the audit trail", is_endless=follow):
+    activity = "waiting for new calls; stop with Ctrl-C" if follow else "reading the audit trail"
+    with contextlib.suppress(KeyboardInterrupt), Wait(activity, is_endless=follow):
         base.run(run())
 
 

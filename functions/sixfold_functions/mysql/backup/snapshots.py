@@ -20,6 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from sixfold import platform
+from sixfold.concurrency.tasks import race
 from sixfold.errors import SixfoldError
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseDefined
@@ -28,7 +29,7 @@ from sixfold_functions.mysql.backup import gaps
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError, EngineError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.member import BinlogFeed, race
+from sixfold_functions.mysql.member import BinlogFeed
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import (
     RETRY_S,

@@ -17,13 +17,14 @@ from rich.table import Table
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.cli import base, output, progress
+from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.iam.client import fetch_operator_credentials
 from sixfold_functions.kms import client as kms
-from sixfold_functions.mysql import addresses, client, engine, member, topics
+from sixfold_functions.mysql import addresses, client, engine, topics
 from sixfold_functions.mysql.connection_files import ConnectionInfo
 from sixfold_functions.mysql.errors import EngineError
 from sixfold_functions.mysql.keys import Keys
@@ -193,7 +194,7 @@ async def start_processes(process: Process, database: DatabaseDefined, names: Se
             if report.failures and report.server in starting:  # the cause may be fixed, so try again immediately
                 await control.send_request(process.data_dir, "stop", [process_names[report.server]])
         started_at_ms = clocks.now_ms(process.clock)
-        await member.race(start_all(), watch_servers())
+        await race(start_all(), watch_servers())
 
 
 async def remove_processes(process: Process, names: Collection[str]) -> None:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.errors import SixfoldError
 from sixfold_functions.mysql.errors import DatabaseError, PositionError, ProtocolError
 from sixfold_functions.mysql.replication import binlog, protocol
@@ -106,9 +107,7 @@ class BinlogServer:
                 tasks.add(task)
                 task.add_done_callback(tasks.discard)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def _serve(self, peer: socket.socket) -> None:
         user = ""
@@ -224,6 +223,4 @@ class BinlogServer:
             if follow_task.done():
                 follow_task.result()
         finally:
-            follow_task.cancel()
-            receive_task.cancel()
-            await asyncio.gather(follow_task, receive_task, return_exceptions=True)
+            await cancel_and_wait(follow_task, receive_task)

@@ -16,6 +16,7 @@ from sixfold import clock as clocks
 from sixfold import publisher, schema_registry
 from sixfold import topics as system_topics
 from sixfold.bus.base import NewRecord, TopicSpec
+from sixfold.concurrency.tasks import race
 from sixfold.process import Process, run_with_restarts
 from sixfold.schema_registry import settings as registry_settings
 from sixfold_events import avro, canonical
@@ -24,7 +25,6 @@ from sixfold_events.types.system import SchemaAnnounced
 from sixfold_functions.mysql import topics
 from sixfold_functions.mysql.errors import PositionError
 from sixfold_functions.mysql.keys import Keys
-from sixfold_functions.mysql.member import race
 from sixfold_functions.mysql.replication import binlog
 from sixfold_functions.mysql.replication.binlog import Gtid
 from sixfold_functions.mysql.replication.log import EventBatch, TransactionLog

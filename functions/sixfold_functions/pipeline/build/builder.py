@@ -21,6 +21,7 @@ import msgspec
 
 from sixfold import errors, platform
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import cancel_and_wait, race
 from sixfold.files import archive, yaml_document
 from sixfold.files.lock import FileLock
 from sixfold.files.state_file import StateFile
@@ -46,7 +47,6 @@ from sixfold_functions.pipeline.build.logs import TESTS_FILE, BuildLog
 from sixfold_functions.pipeline.build.shell import VALUE_BYTES_MAX, Shell
 from sixfold_functions.pipeline.model import FAILED, IN_PROGRESS, SUCCEEDED, Work
 from sixfold_functions.shared import disk_usage, process_memory, sandbox
-from sixfold_functions.shared.racing import race
 
 NETWORK_ACTION = "sixfold:BuildNetwork"
 IMAGE_ACTION = "sixfold:BuildImage"
@@ -249,8 +249,7 @@ class Build:
             unpacked.set()
             shell, environment = await start_task
         finally:
-            start_task.cancel()
-            await asyncio.gather(start_task, return_exceptions=True)
+            await cancel_and_wait(start_task)
         if user:
             await directories.run_in_thread(user.chown)
         shell.configure(spec.shell, environment | dict(spec.variables) | self._build_reserved_variables())

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from sixfold import errors
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import system_file
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -126,7 +127,7 @@ async def _relay_gateway(process: Process, url: str, pid: int) -> AsyncIterator[
                 try:
                     await _copy(gateway_reader, writer)
                 finally:
-                    await _cancel({send_task})
+                    await cancel_and_wait(send_task)
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(relay_tasks) >= CONNECTIONS_MAX:
@@ -142,7 +143,7 @@ async def _relay_gateway(process: Process, url: str, pid: int) -> AsyncIterator[
         yield f"{gateway.scheme}://127.0.0.1:{port}"
     finally:
         server.close()
-        await _cancel(relay_tasks)
+        await cancel_and_wait(*relay_tasks)
 
 
 class _Listeners:
@@ -199,9 +200,3 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         await writer.drain()
     if not writer.is_closing():
         writer.write_eof()
-
-
-async def _cancel(tasks: set[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

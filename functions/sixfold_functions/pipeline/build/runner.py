@@ -16,11 +16,11 @@ from sixfold import Context, clock, publisher
 from sixfold.bus import reader
 from sixfold.bus.base import BusError, Record, Start, TopicPartition
 from sixfold.bus.partitioner import select_partition
+from sixfold.concurrency.tasks import race
 from sixfold.process import Process
 from sixfold_events.types.pipeline import ActionReported, PipelineProgressed
 from sixfold_functions.pipeline.build import builder, buildspec, directories
 from sixfold_functions.pipeline.model import ABANDONED, FAILED, Work
-from sixfold_functions.shared.racing import race
 
 BUILD_OVERHEAD_S = 3600.0
 """Time for waiting and cleaning up, in addition to the build's own `timeout_s`."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from sixfold.bus.base import BusError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
 from sixfold.release.protocol import Failed, Retire, WorkerArguments, WorkerMessage
 from sixfold.supervisor import spawn
@@ -202,9 +203,7 @@ class Worker:
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
         if self.is_retired:
             raise StartError("it is no longer needed")
         return acquiring.result()

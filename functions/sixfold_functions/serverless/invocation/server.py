@@ -15,6 +15,7 @@ import msgspec
 
 from sixfold import platform
 from sixfold.aws_lambda.event_source_mappings import EventSourceMappingRunner
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -69,9 +70,7 @@ async def _listen(process: Process, invoker: Invoker) -> AsyncIterator[None]:
     finally:
         server.close()
         path.unlink(missing_ok=True)
-        for call in calls:
-            call.cancel()
-        await asyncio.gather(*calls, return_exceptions=True)
+        await cancel_and_wait(*calls)
 
 
 async def _reply(invoker: Invoker, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

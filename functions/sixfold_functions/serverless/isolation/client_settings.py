@@ -16,6 +16,7 @@ import structlog
 
 from sixfold import bus, errors
 from sixfold.auth import credentials
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
 from sixfold.schema_registry import settings as registry_settings
@@ -54,8 +55,7 @@ async def serve_settings(
     try:
         yield environment
     finally:
-        refresh_task.cancel()
-        await asyncio.gather(refresh_task, return_exceptions=True)
+        await cancel_and_wait(refresh_task)
 
 
 async def _refresh(process: Process, directory: Path, has_own_user: bool) -> None:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from sixfold import Retry, StepContext, errors, step
 from sixfold import clock as clocks
+from sixfold.concurrency.tasks import race
 from sixfold.publisher import Publisher
 from sixfold.worker.settings import HANDOVER_MAX_S
 from sixfold_events import Tombstone
@@ -46,7 +47,6 @@ from sixfold_functions.serverless.pauses import list_paused
 from sixfold_functions.serverless.release import latest, readiness
 from sixfold_functions.serverless.release import plan as plans
 from sixfold_functions.serverless.release.plan import Plan
-from sixfold_functions.shared.racing import race
 
 T = TypeVar("T")
 

@@ -10,7 +10,6 @@ failed is tried again, every `RETRY_S` seconds.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import resource
 from collections import OrderedDict
@@ -22,6 +21,7 @@ import structlog
 
 from sixfold import clock as clocks
 from sixfold import errors, platform
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.process import Process
 from sixfold_functions.shared.root_key import root_key, unseal_secrets
 from sixfold_functions.shared.root_key.file_format import DomainKeys, KeySet
@@ -167,9 +167,7 @@ class Vault:
     async def close(self) -> None:
         """Stops the background task that watches whether the root key was locked ("sealed")."""
         if self._watch_task is not None:
-            self._watch_task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._watch_task
+            await cancel_and_wait(self._watch_task, reraise=True)
 
     async def _watch(self) -> None:
         while True:

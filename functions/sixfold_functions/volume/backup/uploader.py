@@ -20,6 +20,7 @@ from sixfold import clock as clocks
 from sixfold import errors, publisher
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
+from sixfold.concurrency.tasks import race
 from sixfold.files import object_store
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
@@ -216,18 +217,8 @@ class BackupService:
             self._log.warning("backup failed; retrying", action="volume.backup.failed", error=str(error))
 
     async def _pause(self, stopping: asyncio.Event) -> None:
-        tasks = [
-            asyncio.create_task(stopping.wait()),
-            asyncio.create_task(
-                self._clock.sleep(self._settings.empty_every_s if self._is_empty else self._settings.every_s)
-            ),
-        ]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        interval_s = self._settings.empty_every_s if self._is_empty else self._settings.every_s
+        await race(stopping.wait(), self._clock.sleep(interval_s))
 
     async def run_once(self) -> None:
         """Backs up all records that are durable now, and then stops.

@@ -14,6 +14,7 @@ import msgspec
 import typer
 
 from sixfold.cli import base, output
+from sixfold.concurrency.tasks import race
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError
 from sixfold_functions.volume import client, errors
@@ -299,18 +300,4 @@ async def _follow(ctx: typer.Context, volume: str, start: int | None, count: int
                     f"{placement.start_command(volume)} (or the system: sixfold up)"
                 )
             with Wait("waiting for new records; stop with Ctrl-C", is_endless=True):
-                await _wait_for_stop(replica, enough)
-
-
-async def _wait_for_stop(replica: VolumeReplica, stopping: asyncio.Event) -> None:
-    """Waits until `stopping` is set. If `replica` fails first, raises its error."""
-    ended = asyncio.create_task(replica.wait_closed())
-    stopped = asyncio.create_task(stopping.wait())
-    try:
-        await asyncio.wait([ended, stopped], return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            ended.result()
-    finally:
-        for task in (ended, stopped):
-            task.cancel()
-        await asyncio.gather(ended, stopped, return_exceptions=True)
+                await race(replica.wait_closed(), enough.wait())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
 from typing import Annotated
 
@@ -14,6 +13,7 @@ from sixfold import clock, errors
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 from sixfold.files import object_store, system_file
 from sixfold_functions.volume import client, discovery, disk, topics
@@ -300,10 +300,7 @@ async def _wait_for_first_exit(cluster: LocalCluster, stopping: asyncio.Event) -
     try:
         done, _ = await asyncio.wait([stop, *waiting], return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in (stop, *waiting):
-            task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.gather(stop, *waiting, return_exceptions=True)
+        await cancel_and_wait(stop, *waiting)
     return None if stopping.is_set() else next((name for task, name in waiting.items() if task in done), None)
 
 

@@ -23,6 +23,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import LATEST, Bus, BusError, BusUnavailableError, Consumer, NewRecord, Record, TopicPartition
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events import Event
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
@@ -466,9 +467,7 @@ class VolumeReplica:
         await release(self, self._bus)
 
     async def _stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
         await self._members.__aexit__(None, None, None)
         await self.node_client.__aexit__(None, None, None)
         self._fail(errors.VolumeError(f"volume {self.volume}: {self.name} was closed"))

@@ -17,6 +17,7 @@ import structlog
 from sixfold import clock as clocks
 from sixfold import errors
 from sixfold.bus.base import Bus, BusError
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.errors import DecodeError
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeScrubReported, VolumeScrubRequested
@@ -343,8 +344,7 @@ class Scrubber:
         try:
             await self._run()
         finally:
-            report_task.cancel()
-            await asyncio.gather(report_task, return_exceptions=True)
+            await cancel_and_wait(report_task)
 
     async def _run(self) -> None:
         background = self._scrub_in_background()

@@ -25,6 +25,7 @@ from sixfold.bus.base import (
     RecordTooLargeError,
     TopicPartition,
 )
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events import Event
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import (
@@ -154,9 +155,7 @@ class StorageService:
                     task.result()
             finally:
                 tasks += self._peer_replies
-                for task in tasks:
-                    task.cancel()
-                await asyncio.gather(*tasks, return_exceptions=True)
+                await cancel_and_wait(*tasks)
         self._log.info("node stopped", action="volume.node.stopped", **self._get_lsns())
 
     def _get_lsns(self) -> dict[str, int]:

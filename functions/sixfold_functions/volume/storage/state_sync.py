@@ -18,6 +18,7 @@ from sixfold import clock as clocks
 from sixfold import publisher
 from sixfold.bus.base import Bus, BusError, NewRecord
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold_events.type_registry import TypeRegistry
 from sixfold_events.types.volume import VolumeNodeAcknowledged, VolumeReadPointReported, VolumeReadReplied
 from sixfold_functions.volume.node_client import CompactedError, CorruptLogError, NodeClient, NodeUnavailableError
@@ -89,8 +90,7 @@ class StateSync:
         try:
             await self._run()
         finally:
-            report_task.cancel()
-            await asyncio.gather(report_task, return_exceptions=True)
+            await cancel_and_wait(report_task)
 
     async def _run(self) -> None:
         before = self._summarize_log()

@@ -24,6 +24,7 @@ from sixfold import errors, platform
 from sixfold.bus.base import BusError, BusUnavailableError
 from sixfold.bus.embedded import Settings, acquire, get_socket_path, protocol
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.concurrency.waits import Wait
 
 if TYPE_CHECKING:
@@ -308,10 +309,14 @@ class BrokerConnection:
     async def close(self) -> None:
         """Disconnects. If this process owns the log, another process takes it over."""
         self._closed = True
-        if self._connecting is not None:
-            self._connecting.cancel()
-            with contextlib.suppress(asyncio.CancelledError, errors.SixfoldError):
-                await self._connecting
+        try:
+            if self._connecting is not None:
+                with contextlib.suppress(errors.SixfoldError):
+                    await cancel_and_wait(self._connecting, reraise=True)
+        finally:
+            await self._disconnect()
+
+    async def _disconnect(self) -> None:
         if self._connection is not None and self._connection.transport is not None:
             self._connection.transport.close()
             self._connection = None

@@ -6,7 +6,6 @@ One task executes the owner's instructions in order, so each call of a listener 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from types import TracebackType
@@ -17,6 +16,7 @@ from sixfold.bus.base import BusUnavailableError, FencedError, Listener, Placeme
 from sixfold.bus.embedded import Settings, connection, consumer, protocol
 from sixfold.bus.embedded.client import TopicCache
 from sixfold.bus.embedded.connection import BrokerConnection
+from sixfold.concurrency.tasks import cancel_and_wait
 
 
 class GroupConsumer(consumer.BaseConsumer):
@@ -81,12 +81,12 @@ class GroupConsumer(consumer.BaseConsumer):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._rebalance_task is not None:
-            self._rebalance_task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._rebalance_task
-        self._owned.clear()
-        await super().__aexit__(kind, error, trace)
+        try:
+            if self._rebalance_task is not None:
+                await cancel_and_wait(self._rebalance_task, reraise=True)
+        finally:
+            self._owned.clear()
+            await super().__aexit__(kind, error, trace)
 
     def _join(self) -> None:
         self._connection.post(

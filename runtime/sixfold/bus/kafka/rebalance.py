@@ -172,16 +172,21 @@ class Membership(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka h
 
         The rebalance listener may finish its work on them first, unless the partitions are already `lost`.
         """
-        if self._takeover_task is not None:
-            if not self.is_prepared:
-                self._takeover_task.cancel()
-            # A listener whose event loop is blocked by a handler must not block the whole group.
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait({self._takeover_task}, timeout=self._revoke_timeout_s)
-            if not self._takeover_task.done():
-                self._takeover_task.cancel()
+        takeover_task = self._takeover_task
+        try:
+            if takeover_task is not None:
+                if not self.is_prepared:
+                    takeover_task.cancel()
+                # A listener whose event loop is blocked by a handler must not block the whole group.
+                await asyncio.wait({takeover_task}, timeout=self._revoke_timeout_s)
+        finally:
+            if takeover_task is not None and not takeover_task.done():
+                takeover_task.cancel()
                 lost = True
             self._takeover_task = None
+            await self._notify_and_release(lost=lost)
+
+    async def _notify_and_release(self, *, lost: bool) -> None:
         partitions = sorted(self.owned)
         self.ready.clear()
         try:

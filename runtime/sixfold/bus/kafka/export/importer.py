@@ -41,6 +41,7 @@ from sixfold.bus.kafka.bus import KafkaBus
 from sixfold.bus.kafka.sender import Append, Sender
 from sixfold.bus.kafka.state import changelog
 from sixfold.bus.kafka.transactions import ClientContext
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.files import private_files
 
 WRITERS = 8
@@ -236,9 +237,7 @@ class KafkaImporter:
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     def _read_records(self, partition: _Partition, first: int) -> Iterator[_OffsetEntry]:
         numbers = iter(partition.batches)

@@ -1,0 +1,38 @@
+"""Ends tasks in an orderly way. A cancellation of the caller is always raised, after the tasks have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Runs coroutines until the first one ends, and cancels the others. Returns its result or raises its error.
+
+    If several end at the same time, the earliest argument wins.
+    """
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        await cancel_and_wait(*tasks)
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any], reraise: bool = False) -> None:
+    """Cancels `tasks` and waits until all have ended. If the caller is cancelled meanwhile, cancels them again.
+
+    Their errors are discarded. With `reraise`, raises the error of the earliest argument that has failed.
+    """
+    for task in tasks:
+        task.cancel()
+    if not tasks:
+        return
+    outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+    if reraise:
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException) and not isinstance(outcome, asyncio.CancelledError):
+                raise outcome
