@@ -1,7 +1,6 @@
 """The public interface of IAM for other capabilities: credentials, sessions and permission checks.
 
-async with httpx.AsyncClient(base_url=gateway_url) as http:
-    credentials = await assume_role(http, role="payments", token=jwt, session_name="batch")
+credentials = await open_session(data_dir, role="payments", token_file=Path("token.jwt"))
 """
 
 from __future__ import annotations
@@ -11,11 +10,14 @@ import html
 import os
 import re
 import uuid
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from sixfold import errors
+from sixfold.clock import Clock
+from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
@@ -96,6 +98,7 @@ __all__ = [
     "Session",
     "SessionKeys",
     "StsError",
+    "TokenFileError",
     "associate_profile",
     "assume_role",
     "authorize",
@@ -135,6 +138,7 @@ __all__ = [
     "load_directory",
     "mint",
     "open_directory",
+    "open_session",
     "open_token",
     "read_credentials",
     "read_directory",
@@ -155,6 +159,43 @@ class StsError(errors.SixfoldError):
     def __init__(self, code: str, message: str) -> None:
         super().__init__(f"{code}: {message}")
         self.code = code
+
+
+class TokenFileError(errors.UsageError):
+    """The file with a web identity token cannot be read."""
+
+
+async def open_session(
+    data_dir: Path,
+    *,
+    url: str = "",
+    role: str = "",
+    token_file: Path | None = None,
+    duration_s: int = 900,
+    timeout_s: float = 60.0,
+    clock: Clock | None = None,
+) -> Credentials:
+    """Returns credentials of `role` for the token in `token_file`. Without a token, returns those of the operator.
+
+    `url` is the gateway's, by default that of the system on `data_dir`. `duration_s` applies only to a role. Raises
+    NoGatewayError, TokenFileError, another UsageError, StsError or httpx.TransportError.
+    """
+    from sixfold.gateway_client import OperatorSignature, open_client  # most callers of this module need no httpx
+
+    url = url or system_file.require_gateway_url(data_dir)
+    if token_file is None:
+        async with open_client(data_dir, url, OperatorSignature(data_dir, clock), timeout_s=timeout_s) as http:
+            return await fetch_operator_credentials(http)
+    token = _read_token(token_file)
+    async with open_client(data_dir, url, None, timeout_s=timeout_s) as http:  # the token must be sufficient
+        return await assume_role(http, role=role, token=token, duration_s=duration_s)
+
+
+def _read_token(path: Path) -> str:
+    try:
+        return path.read_text().strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise TokenFileError(f"cannot read the token {path}: {error}") from error
 
 
 async def assume_role(

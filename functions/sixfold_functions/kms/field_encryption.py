@@ -14,16 +14,14 @@ from sixfold import encryption, errors
 from sixfold.bus.base import BusError
 from sixfold.concurrency.single_flight import SingleFlightLock
 from sixfold.files import system_file
-from sixfold.gateway_client import OperatorSignature
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.iam.client import (
     CREDENTIALS_VARIABLE,
     Credentials,
     NoCredentialsError,
     StsError,
-    assume_role,
-    fetch_operator_credentials,
+    TokenFileError,
+    open_session,
     read_credentials,
 )
 from sixfold_functions.kms import data_key_cache
@@ -142,32 +140,28 @@ class RoleKeys:
             except NoCredentialsError as error:
                 raise encryption.KeyRejectedError(str(error), "AccessDeniedException") from error
         process = self._process
-        recorded = system_file.read(process.data_dir)
-        url = self._settings.gateway_url or (recorded.gateway_url if recorded is not None else "")
-        if not url:
+        try:
+            return await open_session(
+                process.data_dir,
+                url=self._settings.gateway_url,
+                role=self._settings.role,
+                token_file=self._settings.token_file,
+                duration_s=SESSION_S,
+                timeout_s=RESPONSE_TIMEOUT_S,
+                clock=process.clock,
+            )
+        except system_file.NoGatewayError as error:
             raise encryption.KeyServiceUnavailableError(
                 f"no gateway is running for {process.data_dir}, but encrypted fields need a session that it issues; "
                 f"start it with `sixfold up`, or set {PREFIX}GATEWAY_URL=https://HOST:6480"
-            )
-        context = trust.create_context(url, process.data_dir)
-        async with httpx.AsyncClient(base_url=url, verify=context, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
-            if self._settings.token_file is not None:
-                token = _read_token(self._settings.token_file)
-                return await assume_role(http, role=self._settings.role, token=token, duration_s=SESSION_S)
-            http.auth = OperatorSignature(process.data_dir, process.clock)
-            return await fetch_operator_credentials(http)
+            ) from error
+        except TokenFileError as error:
+            raise encryption.KeyServiceUnavailableError(f"{PREFIX}TOKEN_FILE: {error}") from error
 
 
 def open_keys(process: Process) -> RoleKeys:
     """Creates this process's source of data keys for encrypted fields, with settings from the environment."""
     return RoleKeys(process, read_settings(os.environ))
-
-
-def _read_token(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise encryption.KeyServiceUnavailableError(f"{PREFIX}TOKEN_FILE: cannot read {path} ({error})") from error
 
 
 @contextlib.contextmanager

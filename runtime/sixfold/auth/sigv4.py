@@ -250,7 +250,7 @@ def build_authorization(access_key: str, secret: str, request: Request, body: by
 def build_auth_headers(
     access_key: str, secret: str, request: Request, body: bytes, service: str, region: str, now_s: float
 ) -> dict[str, str]:
-    """Signs a request whose only header is `host`. Returns the headers to add: X-Amz-Date and Authorization."""
+    """Signs a request with all its headers. Returns the headers to add: X-Amz-Date and Authorization."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now_s))
     dated = request._replace(headers=[*request.headers, ("x-amz-date", stamp)])
     return {"X-Amz-Date": stamp, "Authorization": build_authorization(access_key, secret, dated, body, service, region)}

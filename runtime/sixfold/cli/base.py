@@ -214,17 +214,8 @@ async def open_gateway_client(ctx: typer.Context) -> httpx.AsyncClient:
 
     Raises UsageError if no gateway uses the data directory.
     """
-    from sixfold.gateway_client import OperatorSignature, WaitingClient
-    from sixfold.tls import trust
+    from sixfold.gateway_client import OperatorSignature, open_client
 
-    options = get_settings(ctx)
-    system = system_file.read(options.data_dir)
-    if system is None:
-        raise UsageError(f"no gateway runs on {options.data_dir}; start it with `sixfold up`, or check --data-dir")
-    return WaitingClient(
-        base_url=system.gateway_url,
-        auth=OperatorSignature(options.data_dir),
-        timeout=60.0,
-        trust_env=False,
-        verify=trust.create_context(system.gateway_url, options.data_dir),
-    )
+    data_dir = get_settings(ctx).data_dir
+    url = system_file.require_gateway_url(data_dir)
+    return open_client(data_dir, url, OperatorSignature(data_dir))

@@ -33,7 +33,6 @@ from sixfold.operations import stores
 from sixfold.process import Process
 from sixfold.supervisor import control, formats, listener, plan
 from sixfold.tls import settings as tls_settings
-from sixfold.tls import trust
 from sixfold.topics import checks as topic_checks
 from sixfold.topics import plan as topic_plan
 from sixfold.worker import dead_letters
@@ -348,19 +347,11 @@ class _SystemChecks:
         status = self._status
         if status is None or status.bus_url != self._settings.bus_url or not _has_gateway(status):
             return {}
-        import httpx
+        from sixfold.gateway_client import OperatorSignature, open_client
 
-        from sixfold.gateway_client import OperatorSignature
-
-        signature = OperatorSignature(self._settings.data_dir)
-        client = httpx.AsyncClient(
-            base_url=status.gateway_url,
-            auth=signature,
-            timeout=CHECK_TIMEOUT_S,
-            trust_env=False,
-            verify=trust.create_context(status.gateway_url, self._settings.data_dir),
-        )
-        async with client:
+        data_dir = self._settings.data_dir
+        signature = OperatorSignature(data_dir)
+        async with open_client(data_dir, status.gateway_url, signature, timeout_s=CHECK_TIMEOUT_S) as client:
             statuses = (await functions.fetch_status(client)).functions
         return {
             function.name: f"{function.status}: {function.reason}" for function in statuses if not function.is_healthy

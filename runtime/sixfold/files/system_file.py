@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from sixfold import kubernetes
+from sixfold import errors, kubernetes
 
 DATA_DIR = Path(".sixfold")
 BUS_URL = "embedded:"
@@ -20,6 +20,10 @@ FILE = "system.json"
 GATEWAY_FILE = "gateway.json"
 RESTORING_FILE = "restoring"
 """Exists until `sixfold restore` has finished. No system starts on such a directory."""
+
+
+class NoGatewayError(errors.UsageError):
+    """No gateway runs on a data directory."""
 
 
 class DeclaredFunction(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,6 +100,14 @@ def locate(data_dir: Path | None, bus_url: str | None) -> tuple[Path, str]:
         default_url = NO_BUS_URL if kubernetes.is_pod(os.environ) else BUS_URL
         bus_url = system.bus_url if system else default_url
     return directory, bus_url
+
+
+def require_gateway_url(data_dir: Path) -> str:
+    """Returns the URL of the running system's gateway. Raises NoGatewayError."""
+    system = read(data_dir)
+    if system is None or not system.gateway_url:
+        raise NoGatewayError(f"no gateway runs on {data_dir}; start it with `sixfold up`, or check --data-dir")
+    return system.gateway_url
 
 
 def read_gateway_url(data_dir: Path) -> str | None:

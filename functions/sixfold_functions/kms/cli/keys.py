@@ -17,7 +17,6 @@ from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.files import private_files
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_events.types.kms import AliasChanged, GrantChanged, KeyChanged, KeyUsed
 from sixfold_functions.kms import epochs, key_store
 from sixfold_functions.kms.cli import root_key
@@ -202,31 +201,12 @@ async def _kms(
     """
     if bool(role) != bool(token_file):
         raise errors.UsageError("--role and --token-file must be used together: the token is needed to assume the role")
-    import httpx
-
-    from sixfold_functions.iam.client import assume_role, fetch_operator_credentials
+    from sixfold_functions.iam.client import open_session
     from sixfold_functions.kms import client
 
-    async with await base.open_gateway_client(ctx) as gateway:
-        if role and token_file:
-            token = _read_token(token_file)
-            # Do not send the operator's credential: the token must be sufficient.
-            context = trust.create_context(str(gateway.base_url), base.get_settings(ctx).data_dir)
-            async with httpx.AsyncClient(
-                base_url=gateway.base_url, verify=context, trust_env=False, timeout=30
-            ) as http:
-                credentials = await assume_role(http, role=role, token=token, duration_s=900)
-        else:
-            credentials = await fetch_operator_credentials(gateway)
+    credentials = await open_session(base.get_settings(ctx).data_dir, role=role or "", token_file=token_file)
     async with base.process(ctx) as process, client.KmsClient(process.require_bus(), credentials, region=region) as kms:
         yield kms
-
-
-def _read_token(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise errors.UsageError(f"cannot read the token {path}: {error}") from error
 
 
 async def _load_key_store(process: Process) -> key_store.KeyStore:

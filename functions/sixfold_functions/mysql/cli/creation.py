@@ -22,7 +22,7 @@ from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
 from sixfold.supervisor import control
 from sixfold_events.types.mysql import DatabaseDefined
-from sixfold_functions.iam.client import fetch_operator_credentials
+from sixfold_functions.iam.client import open_session
 from sixfold_functions.kms import client as kms
 from sixfold_functions.mysql import addresses, client, engine, topics
 from sixfold_functions.mysql.connection_files import ConnectionInfo
@@ -139,8 +139,7 @@ async def create_data_key(ctx: typer.Context, process: Process, name: str, kms_k
 
     Returns the ARN of the KMS key, the encrypted data key, and the secrets that are derived from the data key.
     """
-    async with await base.open_gateway_client(ctx) as gateway:
-        credentials = await fetch_operator_credentials(gateway)
+    credentials = await open_session(base.get_settings(ctx).data_dir)
     async with kms.KmsClient(process.require_bus(), credentials, clock=process.clock) as service:
         try:
             response = await service.generate_data_key(kms_key, {"database": name})

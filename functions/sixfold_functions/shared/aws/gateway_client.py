@@ -30,18 +30,14 @@ async def call(data_dir: Path, service: str, method: str, /, **parameters: Any) 
     """
     from botocore.exceptions import BotoCoreError, ClientError, ParamValidationError  # slow to import
 
-    system = system_file.read(data_dir)
-    if system is None:
-        raise errors.UsageError(
-            f"no gateway is running for {data_dir}; start it with `sixfold up`, or check --data-dir"
-        )
+    url = system_file.require_gateway_url(data_dir)
     token = credentials.read_token(data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
     arguments = {name: value for name, value in parameters.items() if value is not None}
     try:
-        with Wait(f"waiting for the gateway at {system.gateway_url}"):
-            client = await asyncio.to_thread(_create_client, service, system.gateway_url, token)
-            if system.gateway_url.startswith("https:"):
-                context = trust.create_context(system.gateway_url, data_dir)
+        with Wait(f"waiting for the gateway at {url}"):
+            client = await asyncio.to_thread(_create_client, service, url, token)
+            if url.startswith("https:"):
+                context = trust.create_context(url, data_dir)
                 client.meta.events.register("before-send", functools.partial(_send_over_tls, context))
             response = await asyncio.to_thread(_send, client, method, arguments)
     except ClientError as error:

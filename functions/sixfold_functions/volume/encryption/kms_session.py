@@ -15,9 +15,12 @@ from sixfold import errors
 from sixfold.bus.base import Bus, BusError
 from sixfold.clock import Clock
 from sixfold.files import system_file
-from sixfold.gateway_client import OperatorSignature
-from sixfold.tls import trust
-from sixfold_functions.iam.client import Credentials, StsError, assume_role, fetch_operator_credentials
+from sixfold_functions.iam.client import (
+    Credentials,
+    StsError,
+    TokenFileError,
+    open_session,
+)
 from sixfold_functions.kms import client as kms
 from sixfold_functions.volume.encryption.settings import KeySettings
 from sixfold_functions.volume.errors import KeyAccessDeniedError, KeyServiceUnavailableError
@@ -70,28 +73,22 @@ def _unavailable_error(label: str, error: Exception) -> KeyServiceUnavailableErr
 
 async def _create_session(clock: Clock, settings: KeySettings, label: str) -> Credentials:
     data_dir, _ = system_file.locate(settings.data_dir, "")
-    system = system_file.read(data_dir)
-    url = settings.gateway_url or (system.gateway_url if system is not None else "")
-    if not url:
+    try:
+        return await open_session(
+            data_dir,
+            url=settings.gateway_url,
+            role=settings.role,
+            token_file=settings.token_file,
+            duration_s=SESSION_S,
+            timeout_s=RESPONSE_TIMEOUT_S,
+            clock=clock,
+        )
+    except system_file.NoGatewayError as error:
         raise KeyServiceUnavailableError(
             f"{label}: no gateway runs on {data_dir}, but a data key needs a session that a gateway "
             "issues; start one with sixfold up, or set its URL: SIXFOLD_VOLUME_GATEWAY_URL=https://HOST:6480"
-        )
-    context = trust.create_context(url, data_dir)
-    async with httpx.AsyncClient(base_url=url, verify=context, trust_env=False, timeout=RESPONSE_TIMEOUT_S) as http:
-        if settings.token_file is not None:
-            token = _read_token(settings, label)
-            return await assume_role(http, role=settings.role, token=token, duration_s=SESSION_S)
-        http.auth = OperatorSignature(data_dir, clock)
-        return await fetch_operator_credentials(http)
-
-
-def _read_token(settings: KeySettings, label: str) -> str:
-    assert settings.token_file is not None
-    try:
-        return settings.token_file.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
+        ) from error
+    except TokenFileError as error:
         raise KeyAccessDeniedError(
-            f"{label}: cannot read the token {settings.token_file}: {error}; --kms-token-file must name the "
-            "web identity token of the role that requests data keys"
+            f"{label}: {error}; --kms-token-file must name the web identity token of the role that requests data keys"
         ) from error

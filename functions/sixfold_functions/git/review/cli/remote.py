@@ -11,7 +11,6 @@ import os
 import re
 import shlex
 import subprocess
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -20,13 +19,10 @@ from urllib.parse import quote, urlencode
 import msgspec
 import typer
 
-from sixfold import clock as clocks
 from sixfold import errors
-from sixfold.auth import credentials, sigv4
+from sixfold.auth import credentials
 from sixfold.cli import base, output
-from sixfold.concurrency.waits import Wait
 from sixfold.files import system_file
-from sixfold.tls import trust
 from sixfold_functions.git import credential_helper
 
 if TYPE_CHECKING:
@@ -101,21 +97,8 @@ class Remote:
     async def _send(self, request: httpx.Request) -> httpx.Response:
         import httpx  # slow, and `--help` does not need it
 
-        key = self._key
-        (path, _, query) = request.url.raw_path.decode().partition("?")
-        request.headers["x-amz-date"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(clocks.SystemClock().now()))
-        if key.session_token:
-            request.headers["x-amz-security-token"] = key.session_token
-        signed_headers = [
-            (name, value) for name, value in request.headers.items() if name == "host" or name.startswith("x-amz-")
-        ]
-        signable_request = sigv4.Request(request.method, path, query, signed_headers)
-        request.headers["authorization"] = sigv4.build_authorization(
-            key.access_key, key.secret, signable_request, request.content, "codecommit", credential_helper.REGION
-        )
         try:
-            with Wait(f"waiting for the gateway at {self._http.base_url}"):
-                response = await self._http.send(request)
+            response = await self._http.send(request)
         except httpx.TransportError as error:
             reason = str(error) or type(error).__name__
             raise errors.SixfoldError(f"{self._http.base_url} does not respond ({reason}); check --url") from None
@@ -134,7 +117,7 @@ class Remote:
             ("UnrecognizedClient", "InvalidSignature", "Expired")
         )
         raise GatewayRejectedError(
-            code, f"the gateway rejects the {key!r}: {message}" if is_about_key else str(message)
+            code, f"the gateway rejects the {self._key!r}: {message}" if is_about_key else str(message)
         )
 
 
@@ -148,7 +131,7 @@ async def connect(ctx: typer.Context, url: str | None, repository: str | None) -
 
     `url` and `repository` are the command's options. The defaults come from the working copy and the data directory.
     """
-    import httpx  # slow, and `--help` does not need it
+    from sixfold.gateway_client import Signature, open_client  # slow, and `--help` does not need it
 
     data_dir = base.get_settings(ctx).data_dir
     local_url = None
@@ -163,12 +146,8 @@ async def connect(ctx: typer.Context, url: str | None, repository: str | None) -
     key = _find_key(gateway_url, data_dir if gateway_url == local_url else None)
     is_tls = gateway_url.startswith("https:")
     ca_file = run_git("config", "--type=path", "--get-urlmatch", "http.sslCAInfo", gateway_url) if is_tls else ""
-    context = trust.create_context(gateway_url, data_dir, ca_file=ca_file)
-    try:
-        http = httpx.AsyncClient(base_url=gateway_url, timeout=_TIMEOUT_S, trust_env=False, verify=context)
-    except httpx.InvalidURL as error:
-        raise errors.UsageError(f"expected a URL like http://HOST:6480, found {gateway_url!r}: {error}") from None
-    async with http:
+    signature = Signature(key.access_key, key.secret, service="codecommit", session_token=key.session_token)
+    async with open_client(data_dir, gateway_url, signature, timeout_s=_TIMEOUT_S, ca_file=ca_file) as http:
         yield Remote(http, key, repository or origin_repository)
 
 
