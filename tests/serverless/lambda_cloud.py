@@ -23,6 +23,7 @@ from tests.support.waiting import eventually
 
 from sixfold.auth import credentials
 from sixfold.aws_lambda.api import RUNTIME
+from sixfold.capability import Capability
 from sixfold.declaration.functions import AnyFunction
 from sixfold.files import system_file
 from sixfold_functions.serverless import handlers
@@ -144,13 +145,15 @@ class Cloud:
 
 
 @contextlib.asynccontextmanager
-async def open_cloud(directory: Path, functions: Sequence[AnyFunction] = ()) -> AsyncIterator[Cloud]:
+async def open_cloud(
+    directory: Path, functions: Sequence[AnyFunction] = (), capabilities: Sequence[Capability] = ()
+) -> AsyncIterator[Cloud]:
     """`functions` are the gateway's own."""
     async with contextlib.AsyncExitStack() as stack:
         events = (*capability.events, "sixfold_events.types.system")
         api_only = dataclasses.replace(capability, handlers=None, events=events)
         location = buses.BusLocation("embedded:", directory)
-        system = await stack.enter_async_context(run_kms(location, functions, [api_only]))
+        system = await stack.enter_async_context(run_kms(location, functions, [api_only, *capabilities]))
         process = system.process
         system_file.write(directory, system_file.System(pid=1, bus_url="embedded:", gateway_url=system.url))
         host = dataclasses.replace(process, stopping=asyncio.Event())

@@ -50,6 +50,8 @@ class RepositorySettings(msgspec.Struct, frozen=True, kw_only=True, rename="came
     description: str = ""
     tags: dict[str, str] = {}
     triggers: tuple[Trigger, ...] = ()
+    hosted_destinations: tuple[str, ...] = ()
+    """The ARNs in `triggers` whose functions the host of released functions ran when the triggers were set."""
     configuration_id: str = ""
     """Changes with `triggers`."""
     archived: bool = False

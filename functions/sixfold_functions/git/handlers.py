@@ -34,6 +34,7 @@ async def fire(push: GitPushed, ctx: Context) -> None:
                 push,
                 cause=ctx.event_id,
                 configuration_id=settings.configuration_id,
+                hosted_destinations=settings.hosted_destinations,
                 correlation_id=ctx.attributes.correlation_id,
             )
             if not isinstance(outcome, str):

@@ -1,8 +1,8 @@
 """Delivers changes of refs to the triggers of their repository, with CodeCommit's payload.
 
 The destination `arn:aws:sns:…:NAME` is the topic `sns.NAME`, so no trigger can write to a topic of the system. The
-destination `arn:aws:lambda:…:function:NAME` is invoked asynchronously. Delivery is at least once; a repeated record has
-the same `eventId`.
+destination `arn:aws:lambda:…:function:NAME[:QUALIFIER]` is invoked asynchronously. Delivery is at least once; a repeated
+record has the same `eventId`.
 
 Source of the payload: AWS Lambda Developer Guide, "Using AWS Lambda with AWS CodeCommit".
 """
@@ -13,19 +13,18 @@ import datetime
 import json
 import re
 import uuid
+from collections.abc import Collection
 from typing import NamedTuple
 
+from sixfold.aws_lambda.reference import parse_configured
 from sixfold.bus.base import Bus, NewRecord
 from sixfold.gateway.aws.account import ACCOUNT
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_events.types.git import NO_COMMIT, GitPushed
 from sixfold_functions.git.catalog import Trigger
 
-_ARN = re.compile(
-    rf"arn:aws[a-z-]*:(?:sns:(?P<topic_region>[a-z0-9-]{{1,32}}):{ACCOUNT}:(?P<topic>[\w-]{{1,200}})"
-    rf"|lambda:(?P<function_region>[a-z0-9-]{{1,32}}):{ACCOUNT}:function:(?P<function>[\w.-]{{1,200}})(?::\$LATEST)?)",
-    re.ASCII,
-)
+_ARN = re.compile(rf"arn:aws[a-z-]*:(?P<service>sns|lambda):(?P<region>[a-z0-9-]{{1,32}}):{ACCOUNT}:(?P<resource>.+)")
+_TOPIC = re.compile(r"[\w-]{1,200}", re.ASCII)
 
 
 class Destination(NamedTuple):
@@ -34,7 +33,8 @@ class Destination(NamedTuple):
     is_topic: bool
     region: str
     name: str
-    """The last part of the ARN."""
+    qualifier: str = ""
+    """A function's version or alias."""
 
     @property
     def topic(self) -> str:
@@ -47,8 +47,12 @@ def parse_destination(arn: str) -> Destination | None:
     parts = _ARN.fullmatch(arn)
     if parts is None:
         return None
-    region = parts["topic_region"] or parts["function_region"]
-    return Destination(bool(parts["topic"]), region, parts["topic"] or parts["function"])
+    region = parts["region"]
+    resource = parts["resource"]
+    if parts["service"] == "sns":
+        return Destination(True, region, resource) if _TOPIC.fullmatch(resource) else None
+    reference = parse_configured(resource) if resource.startswith("function:") else None
+    return None if reference is None else Destination(False, region, reference.name, reference.qualifier)
 
 
 def is_fired(trigger: Trigger, push: GitPushed) -> bool:
@@ -66,6 +70,7 @@ async def deliver(
     *,
     cause: str,
     configuration_id: str,
+    hosted_destinations: Collection[str],
     name: str = "ReferenceChanges",
     correlation_id: str = "",
 ) -> FunctionInvocationRequested | str:
@@ -100,7 +105,12 @@ async def deliver(
     payload = json.dumps({"Records": [record]})
     if not destination.is_topic:
         return FunctionInvocationRequested(
-            request_id=event_id, function=destination.name, payload=payload, invoked_at_ms=push.pushed_at_ms
+            request_id=event_id,
+            function=destination.name,
+            qualifier=destination.qualifier,
+            is_hosted=trigger.destination_arn in hosted_destinations,
+            payload=payload,
+            invoked_at_ms=push.pushed_at_ms,
         )
     if destination.topic not in await bus.topics([destination.topic]):
         return f"the topic {destination.topic} does not exist; start a Lambda handler that reads it"

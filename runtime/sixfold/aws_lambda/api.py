@@ -19,19 +19,12 @@ from sixfold import clock as clocks
 from sixfold.aws_lambda import invoke
 from sixfold.aws_lambda.execution_environment import VERSION
 from sixfold.aws_lambda.handler import MEMORY_MB, LambdaFunction
-from sixfold.aws_lambda.request import (
-    FunctionResource,
-    Reference,
-    Request,
-    Result,
-    authorize_function,
-    get_reference,
-    invalid_parameter_error,
-    select_page,
-)
+from sixfold.aws_lambda.reference import Reference, invalid_parameter_error
+from sixfold.aws_lambda.request import FunctionResource, Request, Result, authorize_function, get_reference, select_page
 from sixfold.bus.base import Cleanup, TopicSpec
 from sixfold.declaration.functions import AnyFunction
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.routes import Gateway, InvocationTarget
 from sixfold.process import Process
 from sixfold.publisher import Publisher
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
@@ -58,6 +51,8 @@ RUNNING_MAX = 64
 RUNTIME = f"python{sys.version_info.major}.{sys.version_info.minor}"
 """Lambda's name for the interpreter that runs all functions."""
 INVOKE_ACTION = "lambda:InvokeFunction"
+_QUALIFIERS = ("", VERSION)
+"""Those of a function that the gateway has imported."""
 
 
 async def invoke_function(request: Request) -> Result:
@@ -168,6 +163,22 @@ def format_version_key(name: str, qualifier: str) -> str:
     return f"{name}!{qualifier.replace(VERSION, ''):0>10}"
 
 
+async def find_target(gateway: Gateway, reference: Reference) -> InvocationTarget | None:
+    """Returns the function that Invoke would call, for another service's API; None if the name is unknown."""
+    for look_up in gateway.target_lookups:
+        if target := await look_up(reference.name, reference.qualifier):
+            return target
+    function = gateway.functions.get(reference.name)
+    if function is None:
+        return None
+    return InvocationTarget(
+        is_hosted=False,
+        is_handler=isinstance(function, LambdaFunction),
+        has_qualifier=reference.qualifier in _QUALIFIERS,
+        tags={},
+    )
+
+
 class GatewayFunction:
     """The `FunctionResource` of a function that the gateway has imported. Its only version is `$LATEST`."""
 
@@ -184,7 +195,7 @@ class GatewayFunction:
         return (VERSION,)
 
     def has_qualifier(self, qualifier: str) -> bool:
-        return qualifier in ("", VERSION)
+        return qualifier in _QUALIFIERS
 
     async def describe(self, qualifier: str) -> dict[str, Any]:
         """Omits the members without a meaning here, such as the role and the size of the code."""

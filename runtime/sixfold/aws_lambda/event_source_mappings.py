@@ -22,15 +22,13 @@ from sixfold import clock as clocks
 from sixfold.aws_lambda import handler, processing_results
 from sixfold.aws_lambda.api import MAPPINGS
 from sixfold.aws_lambda.handler import LambdaFunction
+from sixfold.aws_lambda.reference import Reference, format_resource_arn, invalid_parameter_error
 from sixfold.aws_lambda.request import (
     FunctionResource,
-    Reference,
     Request,
     Result,
-    format_resource_arn,
     function_not_found_error,
     get_reference,
-    invalid_parameter_error,
     select_page,
 )
 from sixfold.bus import reader

@@ -12,7 +12,7 @@ from typing import Any
 
 from botocore.model import OperationModel, StructureShape
 
-from sixfold.aws_lambda.request import invalid_parameter_error, parse_reference
+from sixfold.aws_lambda.reference import invalid_parameter_error, parse_reference
 from sixfold.gateway.aws import validation
 
 _PAGE = "Marker MaxItems"

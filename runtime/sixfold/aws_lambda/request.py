@@ -1,4 +1,4 @@
-"""What the operations of Lambda's API need of a request and of a function, and how a request names a function.
+"""What the operations of Lambda's API need of a request and of a function.
 
 There are two implementations of each. The framework's (`routes.py`, `api.py`) serve the gateway's own functions to the
 operator. The capability `serverless` adds the functions of its catalog, IAM's policies and the audit trail.
@@ -6,12 +6,11 @@ operator. The capability `serverless` adds the functions of its catalog, IAM's p
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.gateway.aws.account import ACCOUNT, REGION
+from sixfold.aws_lambda.reference import Reference, parse_reference
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.aws.service import Call
 from sixfold.process import Process
@@ -21,24 +20,8 @@ T = TypeVar("T")
 Result = Mapping[str, Any]
 """The members of a response, with times in Unix seconds. Members that are None are omitted."""
 
-INVALID = "InvalidParameterValueException"
 PAGE_SIZE = 50
 """Lambda returns at most this number of functions, versions or aliases in a page."""
-_NAME = re.compile(
-    r"(?:arn:(?P<partition>[\w-]*):lambda:)?(?:[a-z-]+-\d:|local:(?=\d{12}:))?(?:(?P<account>\d{12}):)?(?:function:)?"
-    r"(?P<name>[^:]+)(?::(?P<qualifier>[^:]+))?"
-)
-
-
-class Reference(NamedTuple):
-    """A function's name, with a version or an alias if the request has one."""
-
-    name: str
-    qualifier: str = ""
-
-    def format_arn(self, region: str = "") -> str:
-        """Returns the ARN. All regions have the same functions, so a response uses the region of its request."""
-        return format_resource_arn(f"function:{self.name}:{self.qualifier}".removesuffix(":"), region)
 
 
 class FunctionResource(Protocol):
@@ -107,31 +90,9 @@ class Request(Protocol):
         """Returns all functions."""
 
 
-def invalid_parameter_error(message: str) -> AwsError:
-    """The error for an invalid parameter."""
-    return AwsError(INVALID, message)
-
-
 def function_not_found_error(reference: Reference, region: str = "") -> AwsError:
     """The error for an unknown function, version or alias."""
     return AwsError("ResourceNotFoundException", f"Function not found: {reference.format_arn(region)}")
-
-
-def format_resource_arn(resource: str, region: str = "") -> str:
-    """Returns the ARN of a resource such as `function:orders`."""
-    return f"arn:aws:lambda:{region or REGION}:{ACCOUNT}:{resource}"
-
-
-def parse_reference(text: str, qualifier: str = "") -> Reference:
-    """Parses a name, a partial ARN or an ARN, each with or without a qualifier. Raises AwsError."""
-    match = _NAME.fullmatch(text)
-    if match is None or match["account"] not in (None, ACCOUNT) or match["partition"] not in (None, "aws"):
-        raise AwsError("ResourceNotFoundException", f"Function not found: {text[:256]}; the account is {ACCOUNT}")
-    if qualifier and match["qualifier"] not in (None, qualifier):
-        raise invalid_parameter_error(
-            "The derived qualifier from the function name does not match the specified qualifier."
-        )
-    return Reference(match["name"], qualifier or match["qualifier"] or "")
 
 
 def get_reference(request: Request) -> Reference:

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from sixfold.aws_lambda import api, members
 from sixfold.aws_lambda import event_source_mappings as mappings
-from sixfold.aws_lambda.request import FunctionResource, Request, Result, invalid_parameter_error
+from sixfold.aws_lambda.reference import invalid_parameter_error
+from sixfold.aws_lambda.request import FunctionResource, Request, Result
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import rest, service, validation
 from sixfold.gateway.aws.service import Call

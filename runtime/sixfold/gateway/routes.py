@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -88,6 +88,22 @@ class Route:
             )
 
 
+class InvocationTarget(NamedTuple):
+    """What a service must know of a function that it will invoke."""
+
+    is_hosted: bool
+    """Whether the host of released functions runs it."""
+    is_handler: bool
+    """Whether it is a `handler(event, context)`."""
+    has_qualifier: bool
+    """Whether it has the version or alias that was looked up."""
+    tags: Mapping[str, str]
+
+
+TargetLookup = Callable[[str, str], Awaitable[InvocationTarget | None]]
+"""(name, qualifier) → the function; None for an unknown name."""
+
+
 @dataclass(frozen=True)
 class Gateway:
     """What a capability gets when it adds its routes to the gateway: the process, the URL, and lists for its hooks."""
@@ -111,6 +127,8 @@ class Gateway:
     """Error messages for calls of AWS services that are not served, by the name in the signature. See `aws`."""
     on_rejected: list[RejectionCallback] = field(default_factory=list)
     """Callbacks awaited for each AWS call that is rejected before it reaches a handler. See `on_start`."""
+    target_lookups: list[TargetLookup] = field(default_factory=list)
+    """Lookups of Lambda functions, which hide those of `functions`. See `sixfold.aws_lambda.api.find_target`."""
     signers: list[Signer] = field(default_factory=list)
     """Signers of requests in addition to the bootstrap credential. They are tried in order."""
     passwords: list[PasswordCheck] = field(default_factory=list)

@@ -242,6 +242,7 @@ def build_resolution(*entries: Json) -> Json:
         ("UpdateRepositoryEncryptionKey", {"kmsKeyId": "alias/a"}, "EncryptionKeyInvalidUsage"),
         ("PutRepositoryTriggers", {"triggers": [TRIGGER] * 2}, "InvalidRepositoryTriggerName"),
         ("PutRepositoryTriggers", build_trigger(f"{SNS}git.pushed"), BAD_DESTINATION),
+        ("PutRepositoryTriggers", build_trigger(f"{LAMBDA}handler:live"), BAD_DESTINATION),
         ("PutRepositoryTriggers", build_trigger(f"{LAMBDA}git.triggers"), BAD_DESTINATION),
         ("PutRepositoryTriggers", build_trigger("arn:aws:sns:local:111111111111:a"), BAD_DESTINATION),
     ],

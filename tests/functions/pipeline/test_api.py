@@ -223,7 +223,7 @@ def test_a_commit_that_passes_the_filters_is_built_checked_by_a_function_and_dep
     trigger = {"sourceActionName": "Fetch", "push": [filters]}
     commands = ['printf %s "#{Source.CommitId}" > built.txt']
     names = {"ApplicationName": group["applicationName"], "DeploymentGroupName": group["deploymentGroupName"]}
-    rule = action("Ask", "Rule/LambdaInvoke", FunctionName="reader", UserParameters="-")
+    rule = action("Ask", "Rule/LambdaInvoke", FunctionName="reader:$LATEST", UserParameters="-")
     name = cloud.create_pipeline(
         fetch(repository, namespace="Source"),
         stage(action("Build", "Compute/Commands", "Code", "Built", commands=commands)),
@@ -258,6 +258,8 @@ def test_a_function_that_fails_is_missing_or_is_not_allowed_fails_its_action_at_
     configurations = {
         "ValueError: as requested": {"FunctionName": "reader"},
         "Function not found": {"FunctionName": "none"},
+        "function:reader:live": {"FunctionName": "reader:live"},
+        "expected the name of a function": {"FunctionName": "../reader"},
         "do not allow lambda:InvokeFunction": {"FunctionName": "reader", "roleArn": cloud.powerless},
     }
     calls = [

@@ -10,10 +10,12 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from sixfold.aws_lambda import LambdaFunction
+from sixfold.aws_lambda.api import INVOKE_ACTION, find_target
+from sixfold.aws_lambda.reference import Reference
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.account import ACCOUNT, REGION
 from sixfold.gateway.aws.errors import AwsError
+from sixfold.gateway.routes import InvocationTarget
 from sixfold.publisher import Publisher
 from sixfold_events.types.git import GitPushed
 from sixfold_events.unique_ids import to_pipeline_id
@@ -267,7 +269,7 @@ _INVALID_DESTINATION = "InvalidRepositoryTriggerDestinationArnException"
 
 
 async def _validate_triggers(request: CodeCommitRequest) -> tuple[Trigger, ...]:
-    """Returns the triggers of a call. Raises AwsError for an invalid one, or one that the caller may not use."""
+    """Returns the triggers of a call. Raises AwsError for an invalid one."""
     requested_triggers = msgspec.convert(request.parameters["triggers"], tuple[Trigger, ...])
     if len(requested_triggers) > TRIGGERS_MAX:
         raise AwsError("MaximumRepositoryTriggersExceededException", f"The limit is {TRIGGERS_MAX} triggers")
@@ -287,14 +289,24 @@ async def _validate_triggers(request: CodeCommitRequest) -> tuple[Trigger, ...]:
             raise AwsError("MaximumBranchesExceededException", f"The limit is {BRANCHES_MAX} branches for a trigger")
         for branch in trigger.branches:
             parse_branch_ref(branch, "InvalidRepositoryTriggerBranchNameException")
-        await _authorize_destination(request, trigger.destination_arn)
     return requested_triggers
 
 
-async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
+async def _authorize_destinations(request: CodeCommitRequest, requested_triggers: Sequence[Trigger]) -> tuple[str, ...]:
+    """Checks each destination, and returns the ARNs of those that are hosted functions. Raises AwsError."""
+    hosted_destinations = []
+    for trigger in requested_triggers:
+        target = await _authorize_destination(request, trigger.destination_arn)
+        if target is not None and target.is_hosted:
+            hosted_destinations.append(trigger.destination_arn)
+    return tuple(hosted_destinations)
+
+
+async def _authorize_destination(request: CodeCommitRequest, arn: str) -> InvocationTarget | None:
     """Checks that the caller's policies allow sending to `arn`, the topic or function that a trigger notifies.
 
-    AWS checks the destination's resource policy instead, but Sixfold has no such policies.
+    Returns the function, if it is one. AWS checks the destination's resource policy instead, but Sixfold has no such
+    policies.
     """
     destination = triggers.parse_destination(arn)
     if destination is None:
@@ -302,14 +314,20 @@ async def _authorize_destination(request: CodeCommitRequest, arn: str) -> None:
     name = destination.name
     if destination.is_topic:
         await request.authorize(f"arn:aws:sns:{REGION}:{ACCOUNT}:{name}", action="sns:Publish")
-        return
-    await request.authorize(f"arn:aws:lambda:{REGION}:{ACCOUNT}:function:{name}", action="lambda:InvokeFunction")
+        return None
+    reference = Reference(name, destination.qualifier)
     if request.gateway is None:  # a command does not load the user's functions
-        return
-    if not isinstance(request.gateway.functions.get(name), LambdaFunction):
+        await request.authorize(reference.format_arn(), action=INVOKE_ACTION)
+        return None
+    target = await find_target(request.gateway, reference)
+    await request.authorize(reference.format_arn(), action=INVOKE_ACTION, tags=target.tags if target else {})
+    if target is None or not target.is_handler:
         raise AwsError(
             _INVALID_DESTINATION, f"There is no Lambda handler {name}; a function for typed events can read git.pushed"
         )
+    if not target.has_qualifier:
+        raise AwsError(_INVALID_DESTINATION, f"The function {name} has no version or alias {reference.qualifier}")
+    return target
 
 
 def _format_destinations(requested_triggers: Sequence[Trigger]) -> dict[str, str]:
@@ -321,8 +339,14 @@ async def _put_triggers(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
     configuration_id = request.call.request_id
     requested_triggers = await _validate_triggers(request)
+    hosted_destinations = await _authorize_destinations(request, requested_triggers)
     await request.record(details=_format_destinations(requested_triggers))
-    settings = replace(repository.settings, triggers=requested_triggers, configuration_id=configuration_id)
+    settings = replace(
+        repository.settings,
+        triggers=requested_triggers,
+        hosted_destinations=hosted_destinations,
+        configuration_id=configuration_id,
+    )
     await request.change_settings(repository, settings)
     return {"configurationId": configuration_id}
 
@@ -339,6 +363,7 @@ async def _get_triggers(request: CodeCommitRequest) -> Result:
 async def _test_triggers(request: CodeCommitRequest) -> Result:
     repository = await request.require_repository()
     requested_triggers = await _validate_triggers(request)
+    hosted_destinations = await _authorize_destinations(request, requested_triggers)
     await request.record(details=_format_destinations(requested_triggers))
     bus = request.process.require_bus()
     call = request.call
@@ -355,7 +380,13 @@ async def _test_triggers(request: CodeCommitRequest) -> Result:
             pushed_at_ms=int(request.now_s * 1000),
         )
         outcome = await triggers.deliver(
-            bus, trigger, push, cause=call.request_id, configuration_id=call.request_id, name="TriggerEventTest"
+            bus,
+            trigger,
+            push,
+            cause=call.request_id,
+            configuration_id=call.request_id,
+            hosted_destinations=hosted_destinations,
+            name="TriggerEventTest",
         )
         if not isinstance(outcome, str):
             await Publisher(bus, source=SOURCE, clock=request.process.clock).publish(outcome)

@@ -7,22 +7,18 @@ of the Lambda function fails the action or rule at once. Source of the payload's
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
 from sixfold import errors
-from sixfold.auth import credentials, sigv4
+from sixfold.aws_lambda.reference import Reference, parse_configured
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
-from sixfold.tls import trust
 from sixfold_functions.pipeline import client, model, permission
 from sixfold_functions.pipeline.model import Work
 
 INVOCATION_S_MAX = 930.0
 """A little more than Lambda's longest time limit."""
-_NAME = re.compile(r"(?:arn:aws:lambda:[\w-]+:[0-9]{12}:function:)?(\w[\w.-]{0,139})", re.ASCII)
 _MEMBERS = ("actionConfiguration", "inputArtifacts", "outputArtifacts", "artifactCredentials", "continuationToken")
 
 
@@ -35,13 +31,13 @@ async def invoke(process: Process, work: Work, job: str) -> None:
     from sixfold_functions.pipeline.api import jobs  # imported here to save memory in an idle system
 
     function_name = work.action.configuration.get("FunctionName", "")
-    if (match := _NAME.fullmatch(function_name)) is None:
+    reference = parse_configured(function_name)
+    if reference is None:
         raise InvocationError(
-            f"FunctionName is {function_name[:200]!r}; expected a name from `sixfold functions --all`"
+            f"FunctionName is {function_name[:200]!r}; expected the name of a function, with or without `:ALIAS`, or "
+            f"its ARN in the account {account.ACCOUNT}"
         )
-    name = match[1]
-    arn = f"arn:aws:lambda:{account.REGION}:{account.ACCOUNT}:function:{name}"
-    await permission.require(process, work, "lambda:InvokeFunction", arn)
+    await permission.require(process, work, "lambda:InvokeFunction", reference.format_arn())
     execution = (await client.read_history(process)).find_execution(work.pipeline_id, work.execution)
     run = execution.run(work.run) if execution else None
     if execution is None or run is None:  # the state may be published after the request
@@ -54,25 +50,23 @@ async def invoke(process: Process, work: Work, job: str) -> None:
         "accountId": account.ACCOUNT,
         "data": {member: data[member] for member in _MEMBERS if member in data},
     }
-    await _call(process, name, msgspec.json.encode({"CodePipeline.job": event}))
+    await _call(process, reference, msgspec.json.encode({"CodePipeline.job": event}))
 
 
-async def _call(process: Process, name: str, payload: bytes) -> None:
-    """Invokes the Lambda function `name` with the operator's credential. Raises InvocationError or TemporaryError."""
+async def _call(process: Process, reference: Reference, payload: bytes) -> None:
+    """Invokes a Lambda function with the operator's credential. Raises InvocationError or TemporaryError."""
     import httpx
 
-    if (gateway := system_file.read_gateway_url(process.data_dir)) is None:
+    from sixfold.gateway_client import OperatorSignature, open_client
+
+    if (url := system_file.read_gateway_url(process.data_dir)) is None:
         raise errors.TemporaryError("the gateway has not been started; check `sixfold status`")
-    url = httpx.URL(f"{gateway}/2015-03-31/functions/{name}/invocations")
-    secret = credentials.read_token(process.data_dir / credentials.DIRECTORY / credentials.BOOTSTRAP)
-    signable_request = sigv4.Request("POST", url.path, "", [("host", url.netloc.decode())])
-    headers = sigv4.build_auth_headers(
-        "bootstrap", secret, signable_request, payload, "lambda", account.REGION, process.clock.now()
-    )
-    context = trust.create_context(gateway, process.data_dir)
+    name = reference.name
+    query = {"Qualifier": reference.qualifier} if reference.qualifier else None
+    signature = OperatorSignature(process.data_dir, process.clock, service="lambda")
     try:
-        async with httpx.AsyncClient(verify=context, timeout=INVOCATION_S_MAX, trust_env=False) as http:
-            response = await http.post(url, content=payload, headers=headers)
+        async with open_client(process.data_dir, url, signature, timeout_s=INVOCATION_S_MAX) as http:
+            response = await http.post(f"/2015-03-31/functions/{name}/invocations", params=query, content=payload)
     except httpx.ReadTimeout:
         raise InvocationError(f"the function {name} did not return within {INVOCATION_S_MAX:g} s") from None
     except httpx.HTTPError as error:

@@ -11,7 +11,8 @@ from sixfold import platform
 from sixfold.aws_lambda import members
 from sixfold.aws_lambda.api import RUNTIME
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.aws_lambda.request import Reference, Result, function_not_found_error
+from sixfold.aws_lambda.reference import Reference
+from sixfold.aws_lambda.request import Result, function_not_found_error
 from sixfold_events.types.aws_lambda import FunctionInvocationRequested
 from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.api import downloads

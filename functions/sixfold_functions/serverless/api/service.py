@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator
 
 from botocore.model import OperationModel
@@ -10,16 +11,19 @@ from botocore.model import OperationModel
 from sixfold.aws_lambda import members
 from sixfold.aws_lambda import routes as framework
 from sixfold.aws_lambda.api import INVOKE_ACTION
-from sixfold.aws_lambda.request import INVALID
+from sixfold.aws_lambda.reference import INVALID
 from sixfold.gateway import Gateway, Route
 from sixfold.gateway.aws import rest
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.gateway.permissions import NO_RESOURCE, Permission, declare
+from sixfold.gateway.routes import InvocationTarget
 from sixfold.gateway.signed_requests import BUFFERED_BYTES_MAX
+from sixfold.process import Process
 from sixfold_functions.serverless.api import aliases, concurrency, downloads, functions, tags
 from sixfold_functions.serverless.api.request import LambdaRequest
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.catalog import STORE
+from sixfold_functions.serverless.invocation import routing
 from sixfold_functions.serverless.isolation.variables import VariablesError
 from sixfold_functions.shared.aws import frame
 from sixfold_functions.shared.aws.operation import Access, Operation
@@ -81,9 +85,23 @@ LAMBDA = frame.Api(
 )
 
 
+async def _find_target(process: Process, name: str, qualifier: str) -> InvocationTarget | None:
+    catalog = await STORE.read(process)
+    application = routing.find_application(catalog, name)
+    if application is None:
+        return None
+    return InvocationTarget(
+        is_hosted=True,
+        is_handler=application.kind == "lambda",
+        has_qualifier=routing.find_version(catalog, application, qualifier) is not None,
+        tags=application.tags,
+    )
+
+
 def serve(gateway: Gateway) -> list[Route]:
     """Replaces the framework's form of Lambda's API in `gateway`. Returns the other routes that it needs."""
     limits = dict.fromkeys(("CreateFunction", "UpdateFunctionCode"), BUFFERED_BYTES_MAX)
     handlers = frame.build_handlers(gateway, LAMBDA)
     gateway.rest_apis[LAMBDA.name] = rest.routes(LAMBDA.name, handlers, DECLARATIONS, limits)
+    gateway.target_lookups.append(functools.partial(_find_target, gateway.process))
     return [downloads.build_route(gateway.process)]

@@ -27,7 +27,7 @@ from sixfold.aws_lambda.execution_environment import (
     Interpreter,
 )
 from sixfold.aws_lambda.invoke import Outcome
-from sixfold.aws_lambda.request import INVALID, Reference
+from sixfold.aws_lambda.reference import INVALID, Reference
 from sixfold.bus.base import BusError
 from sixfold.gateway.aws import account
 from sixfold.gateway.aws.errors import AwsError
