@@ -17,13 +17,13 @@ import signal
 import tempfile
 from collections.abc import Awaitable, Iterable, Sequence
 from pathlib import Path
-from typing import IO
 
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
 from sixfold import platform
 from sixfold.bus import Bus
+from sixfold.concurrency import commands
 from sixfold.errors import SixfoldError, UsageError
 from sixfold.files import system_file
 from sixfold.process import Process
@@ -43,7 +43,7 @@ KILL_AFTER_S = 10.0
 """Time between SIGTERM and SIGKILL for the processes of a local instance."""
 _AGENT = "deploy.agent"
 _POLL_S = 0.05
-_OUTPUT_BYTES_MAX = 400
+_OUTPUT_CHARS_MAX = 400
 
 
 class FleetError(SixfoldError):
@@ -261,35 +261,27 @@ async def _run(process: Process, fleet: Fleet, command: str, instance: str, **va
         "CREDENTIAL_FILE": str(registration.ensure_credential(process.data_dir, instance).absolute()),
         "PUBLIC_KEY_FILE": str(signed_command.ensure_key_pair(process.data_dir).absolute()),
     }
-    # Files and not pipes, because a process that the command leaves running would keep a pipe open.
-    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
-        child = await asyncio.create_subprocess_shell(
-            f"{platform.build_limit_reset_command()}; {getattr(fleet, command)}",
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=output,
-            stderr=errors,
-            env=environment,
-            start_new_session=True,
+    script = f"{platform.build_limit_reset_command()}; {getattr(fleet, command)}"
+    # A file and not a pipe, because a process that the command leaves running would keep a pipe open.
+    with tempfile.TemporaryFile() as stdout_file:
+        outcome = await commands.run(
+            ("/bin/sh", "-c", script),
+            environment=environment,
+            timeout_s=fleet.timeout_s,
+            stdout=stdout_file,
+            may_leave_children=True,
         )
-        try:
-            code = await asyncio.wait_for(child.wait(), fleet.timeout_s)
-        except TimeoutError:
-            raise FleetError(f"the {command} command of {instance} did not end within {fleet.timeout_s:g} s") from None
-        finally:
-            if child.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(child.pid, signal.SIGKILL)
-                await child.wait()
-        if code:
-            last_line = _read_last_line(errors) or _read_last_line(output) or "no output"
-            raise FleetError(f"the {command} command of {instance} failed with exit code {code}: {last_line}")
-        return _read_last_line(output)
+        last_line = _get_last_line(commands.read_tail(stdout_file))
+    if outcome.exit_code is None:
+        raise FleetError(f"the {command} command of {instance} did not end within {fleet.timeout_s:g} s")
+    if outcome.exit_code:
+        reason = _get_last_line(outcome.output) or last_line or "no output"
+        raise FleetError(f"the {command} command of {instance} failed with exit code {outcome.exit_code}: {reason}")
+    return last_line
 
 
-def _read_last_line(file: IO[bytes]) -> str:
-    size = os.fstat(file.fileno()).st_size
-    tail = os.pread(file.fileno(), _OUTPUT_BYTES_MAX, max(0, size - _OUTPUT_BYTES_MAX))
-    return tail.decode(errors="replace").strip().rpartition("\n")[2].strip()
+def _get_last_line(output: str) -> str:
+    return output[-_OUTPUT_CHARS_MAX:].rpartition("\n")[2].strip()
 
 
 async def _await_all(works: Iterable[Awaitable[None]]) -> None:

@@ -22,6 +22,7 @@ from typing import IO
 
 from sixfold import clock as clocks
 from sixfold import platform
+from sixfold.concurrency import commands
 from sixfold.files import private_files
 from sixfold_events.types.mysql import DatabaseDefined
 from sixfold_functions.mysql import (
@@ -58,6 +59,8 @@ from sixfold_functions.shared import debian
 
 PACKAGES = ("mariadb-server", "mariadb-client", "mariadb-backup")
 SOCKET = "mariadb.sock"
+UPGRADE_TIMEOUT_S = 24 * 3600.0
+"""An upgrade may rebuild large tables."""
 POLL_S = 0.02
 LOG_BYTES_MAX = 8 << 20
 OPTIONS = (
@@ -363,15 +366,17 @@ class Engine:
         await self._launch("", 0, (), options)
         await self.admin.execute("SET GLOBAL enforce_storage_engine=NULL")  # the system tables use Aria
         with self._open_log() as log:
-            process = await asyncio.create_subprocess_exec(
-                *(program, "--no-defaults", f"--user={OPERATOR}", f"--socket={SOCKET}", "--skip-ssl", "--force"),
-                cwd=self.data,  # the whole path may be too long for a socket's address
-                stdin=subprocess.DEVNULL,
+            outcome = await commands.run(
+                (program, "--no-defaults", f"--user={OPERATOR}", f"--socket={SOCKET}", "--skip-ssl", "--force"),
+                directory=self.data,  # the whole path may be too long for a socket's address
+                environment={**self.programs.environment, "MYSQL_PWD": self._keys.derive_password(OPERATOR)},
+                timeout_s=UPGRADE_TIMEOUT_S,
                 stdout=log,
                 stderr=log,
-                env={**self.programs.environment, "MYSQL_PWD": self._keys.derive_password(OPERATOR)},
             )
-        if await process.wait():  # it ends with the server
+        if outcome.exit_code is None:
+            raise self._failure_error(f"mariadb-upgrade did not end within {UPGRADE_TIMEOUT_S:g} s")
+        if outcome.exit_code:
             raise self._failure_error("mariadb-upgrade failed")
         await self.stop()
 

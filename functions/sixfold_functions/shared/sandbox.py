@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from sixfold import platform
+from sixfold.concurrency import commands
 from sixfold.files.temporary import remove_directory as remove_directory
 
 TOOLS_VARIABLE = "SIXFOLD_SANDBOX_TOOLS"
@@ -111,7 +112,7 @@ def unavailable_reason() -> str:
 def can_limit_tmpfs() -> bool:
     """Returns whether bubblewrap has the option `--size`. Call it only if sandboxes work."""
     command = (shutil.which("bwrap") or "bwrap", "--help")
-    return b"--size" in subprocess.run(command, check=False, capture_output=True).stdout
+    return b"--size" in subprocess.run(command, check=False, capture_output=True, timeout=_PROBE_TIMEOUT_S).stdout
 
 
 def get_hooks_warning() -> str:
@@ -135,13 +136,13 @@ def describe_exit(code: int, *, sandboxed: bool) -> str:
     If a signal killed the command, the code is negative; in a sandbox, the code is instead 128 plus the signal's
     number.
     """
-    if code < 0:
-        return f"signal {-code}"
     if sandboxed and code == _NOT_FOUND:
         return f"exit code {code}: a program is not in the sandbox; name its directory in {TOOLS_VARIABLE}"
+    if code < 0:
+        return f"exit code {code} ({commands.describe_exit(code)})"
     if sandboxed and code - 128 in signal.valid_signals():
-        return f"exit code {code} (signal {code - 128})"
-    return f"exit code {code}"
+        return f"exit code {code} ({commands.describe_exit(128 - code)})"
+    return commands.describe_exit(code)
 
 
 def terminate(group: int) -> None:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 from sixfold.files.lock import FileLock
 
+_REMOVE_TIMEOUT_S = 3600.0
+
 
 @contextlib.asynccontextmanager
 async def reserve_directory(parent: Path, prefix: str = "") -> AsyncIterator[Path]:
@@ -32,7 +34,8 @@ def remove_directory(directory: Path) -> None:
         shutil.rmtree(directory, ignore_errors=True)
     if directory.exists():
         for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
-            subprocess.run([*command, "--", directory], check=False, capture_output=True)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                subprocess.run([*command, "--", directory], check=False, capture_output=True, timeout=_REMOVE_TIMEOUT_S)
 
 
 def _remove_abandoned(parent: Path, prefix: str) -> None:

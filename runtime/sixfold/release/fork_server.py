@@ -22,9 +22,9 @@ from typing import NamedTuple, NoReturn
 import msgspec
 
 from sixfold import bus, capability, errors, platform
-from sixfold.release import channel, worker
+from sixfold.release import worker
 from sixfold.release.protocol import FORKED, Setup
-from sixfold.supervisor import forkserver, spawn
+from sixfold.supervisor import fork_channel, forkserver, spawn
 
 _MODULES = ("uvloop", "setproctitle", "concurrent.futures.thread", "encodings.idna")
 """Modules that a worker would import only at first use."""
@@ -57,9 +57,9 @@ def main() -> None:
     with contextlib.suppress(ConnectionError):
         forkserver.send_response(host, spawn.ForkResponse())
     if (request := _serve(host)) is not None:
-        end = socket.socket(fileno=int(os.environ.pop(channel.VARIABLE)))
+        end = socket.socket(fileno=int(os.environ.pop(fork_channel.VARIABLE)))
         end.set_inheritable(False)
-        capability.resolve(request.module)(request.arguments[0].encode(), channel.Channel(end))
+        capability.resolve(request.module)(request.arguments[0].encode(), fork_channel.Channel(end))
 
 
 def _preload(setup: Setup) -> None:

@@ -23,9 +23,9 @@ from sixfold.declaration import key_by
 from sixfold.declaration.functions import AnyFunction
 from sixfold.declaration.topology import Topology
 from sixfold.process import Process
-from sixfold.release.channel import Channel
 from sixfold.release.protocol import Failed, Retire, WorkerArguments
 from sixfold.supervisor import entrypoint, forkserver, supervisor_channel
+from sixfold.supervisor.fork_channel import Channel
 from sixfold.telemetry import logs
 from sixfold.worker import load_monitor, runner
 from sixfold.worker.settings import DEFAULT

@@ -18,6 +18,7 @@ from typing import Any
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.concurrency import commands
 from sixfold.concurrency.backoff import Backoff
 from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
@@ -120,7 +121,6 @@ def count_failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> 
 
 _TAIL_BYTES = 4096
 _REASON_CHARS = 300
-_SIGNAL_NAMES = {signal_number.value: signal_number.name for signal_number in signal.Signals}
 """Real-time signals have no name."""
 
 
@@ -399,14 +399,12 @@ class Child:
 
 def describe_exit(code: int, last_line: str) -> str:
     """Describes the end of a process by its exit code and by the last line of its log, which is truncated."""
-    if code < 0:
-        return f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}"
-    if code == 0 or not last_line:
-        return f"exit code {code}"
+    if code <= 0 or not last_line:
+        return commands.describe_exit(code)
     with contextlib.suppress(ValueError, RecursionError):
         entry = json.loads(last_line)
         if isinstance(entry, dict):
             last_line = str(entry.get("error") or entry.get("event") or last_line)
     if len(last_line) > _REASON_CHARS:
         last_line = f"{last_line[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
-    return f"exit code {code}: {last_line}"
+    return f"{commands.describe_exit(code)}: {last_line}"

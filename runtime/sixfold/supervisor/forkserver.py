@@ -23,7 +23,7 @@ import msgspec
 
 from sixfold import capability, extras, platform
 from sixfold.catalog import Catalog, load_catalog
-from sixfold.supervisor import spawn
+from sixfold.supervisor import fork_channel, spawn
 from sixfold.supervisor.spawn import ForkRequest, ForkResponse
 from sixfold.telemetry import logs
 
@@ -200,13 +200,13 @@ def prepare_shared_memory(catalog: Catalog) -> None:
 
 def receive_request(channel: socket.socket) -> tuple[ForkRequest, list[int]] | None:
     """Receives the supervisor's next request and its file descriptors; None if the supervisor has ended."""
-    header, descriptors, _flags, _ = socket.recv_fds(channel, spawn.LENGTH.size, spawn.DESCRIPTORS_MAX)
+    header, descriptors, _flags, _ = socket.recv_fds(channel, fork_channel.LENGTH.size, spawn.DESCRIPTORS_MAX)
     data = b""
-    while len(header) < spawn.LENGTH.size:
-        if not (chunk := channel.recv(spawn.LENGTH.size - len(header))):
+    while len(header) < fork_channel.LENGTH.size:
+        if not (chunk := channel.recv(fork_channel.LENGTH.size - len(header))):
             return None
         header += chunk
-    length = min(spawn.LENGTH.unpack(header)[0], spawn.BYTES_MAX)
+    length = min(fork_channel.LENGTH.unpack(header)[0], fork_channel.BYTES_MAX)
     while len(data) < length:
         if not (chunk := channel.recv(length - len(data))):
             return None
@@ -217,7 +217,7 @@ def receive_request(channel: socket.socket) -> tuple[ForkRequest, list[int]] | N
 def send_response(channel: socket.socket, response: ForkResponse) -> None:
     """Sends `response` from the fork server to the supervisor: four bytes with its length, then JSON."""
     data = msgspec.json.encode(response)
-    channel.sendall(spawn.LENGTH.pack(len(data)) + data)
+    channel.sendall(fork_channel.LENGTH.pack(len(data)) + data)
 
 
 def take_channel() -> socket.socket:

@@ -17,7 +17,6 @@ import contextlib
 import os
 import signal
 import socket
-import struct
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,6 +27,7 @@ import msgspec
 import structlog
 
 from sixfold import platform
+from sixfold.supervisor.fork_channel import LENGTH, Channel
 
 # The protocol between the supervisor and its fork server: requests with file descriptors, and responses.
 # They use a socket pair with one request at a time. A message is four bytes with its length, then JSON. A request passes
@@ -39,10 +39,6 @@ TITLE_PADDING_VARIABLE = "SIXFOLD_TITLE_ROOM"
 """Reserves memory after the fork server's command line for the longer command lines of the processes that it forks."""
 TITLE_BYTES_MAX = 2048
 DESCRIPTORS_MAX = 8
-LENGTH = struct.Struct("!I")
-BYTES_MAX = 16 * 1024 * 1024
-"""Maximum size of a request. Linux takes a command line and an environment of 6 MB together (execve(2)); JSON may
-double it."""
 
 
 class RejectedError(OSError):
@@ -88,18 +84,11 @@ async def receive_response(channel: socket.socket) -> ForkResponse:
 
     The server's first message says that its imports are done. The later ones are replies to requests.
     """
-    header = await _receive_exactly(channel, LENGTH.size)
-    return msgspec.json.decode(await _receive_exactly(channel, LENGTH.unpack(header)[0]), type=ForkResponse)
-
-
-async def _receive_exactly(channel: socket.socket, count: int) -> bytes:
-    data = b""
-    while len(data) < count:
-        chunk = await asyncio.get_running_loop().sock_recv(channel, count - len(data))
-        if not chunk:
-            raise ConnectionResetError("the fork server ended; see logs/forkserver.log")
-        data += chunk
-    return data
+    # The server sends nothing more before the next request, so no bytes remain in the buffer.
+    response: ForkResponse | None = await Channel(channel).receive(ForkResponse)
+    if response is None:
+        raise ConnectionResetError("the fork server ended; see logs/forkserver.log")
+    return response
 
 
 PYTHON = (sys.executable, "-P", "-m")

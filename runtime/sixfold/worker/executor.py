@@ -28,6 +28,7 @@ import structlog
 
 from sixfold import errors, platform
 from sixfold.bus.base import Record, TopicPartition
+from sixfold.concurrency.commands import describe_exit
 from sixfold.declaration.functions import AnyFunction, Function
 from sixfold.invocation.context import BatchContext, Context
 from sixfold.invocation.effects import BatchEffects, Effects, EmittedEvent, ScheduledEvent
@@ -259,8 +260,7 @@ class ChildExitedError(errors.TemporaryError):
 
     def __init__(self, name: str, code: int) -> None:
         """`code` is the exit code, or the negative number of the signal that ended the process."""
-        cause = f"by signal {-code}" if code < 0 else f"with exit code {code}"
-        super().__init__(f"the process of {name} ended {cause} during a call")
+        super().__init__(f"the process of {name} ended during a call: {describe_exit(code)}")
         self.code = code
 
 

@@ -96,7 +96,7 @@ async def test_a_call_that_ends_or_blocks_its_process_is_one_failed_attempt() ->
     values = ["good", "exit", "unprintable", "stop", "crash", "hang", "well"]
     letters = await run_to_dead_letters(function, *(NewRecord("orders", value.encode()) for value in values))
     assert [(letter.value, letter.attempts) for letter in letters] == [(value.encode(), 2) for value in values[1:-1]]
-    reasons = ("exit code 3", "exit code 1", "StopIteration", "signal 11", "timeout_s=1")
+    reasons = ("exit code 3", "exit code 1", "StopIteration", "killed by SIGSEGV", "timeout_s=1")
     for letter, reason in zip(letters, reasons, strict=True):
         assert reason in (letter.error_message or letter.error_type)
     calls = Counter(call["value"] for call in read_messages())

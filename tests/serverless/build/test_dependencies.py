@@ -18,10 +18,11 @@ from tests.conftest import missing
 from tests.support.projects import LOCAL_INDEX, build_wheel, store_version, write_files
 from tests.support.shifted_clock import ShiftedClock
 
+from sixfold.concurrency import commands
 from sixfold.operations import garbage_collection
 from sixfold.process import Process
 from sixfold_functions.serverless import catalog
-from sixfold_functions.serverless.build import commands, installation, package_index, requirements
+from sixfold_functions.serverless.build import installation, package_index, requirements
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.installer import Lock
 from sixfold_functions.serverless.build.objects import build_owner

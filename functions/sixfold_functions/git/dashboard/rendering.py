@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
 import sys
 
 import msgspec
 
+from sixfold.concurrency import commands
 from sixfold.dashboard.blocks import Document, Source
 from sixfold.process import Process
 from sixfold_functions.git.dashboard.job import Job
@@ -31,15 +33,11 @@ async def render(process: Process, job: Job) -> Document | Source | None:
     """Returns the block for a text, without a title; None if the renderer fails or exceeds a limit."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TIMEOUT_S), await process.resources.get(_create_process_limit):
-            pipe = asyncio.subprocess.PIPE
-            child = await asyncio.create_subprocess_exec(*_COMMAND, stdin=pipe, stdout=pipe)
-            try:
-                output, _ = await child.communicate(msgspec.json.encode(job))
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    child.kill()
-                await child.wait()
-            if child.returncode == 0:
-                block: Document | Source = msgspec.json.decode(output, type=Document | Source)
+            job_json = msgspec.json.encode(job)
+            outcome = await commands.run(
+                _COMMAND, timeout_s=TIMEOUT_S, stdin=job_json, stdout=subprocess.PIPE, stderr=None
+            )
+            if outcome.exit_code == 0:
+                block: Document | Source = msgspec.json.decode(outcome.stdout, type=Document | Source)
                 return block
     return None

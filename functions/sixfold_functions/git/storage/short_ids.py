@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
+from sixfold_functions.git.storage.command import GIT_TIMEOUT_S
 from sixfold_functions.git.storage.errors import AmbiguousRevisionError, GitCommandError
 
 SHORT_ID = re.compile(r"[0-9a-f]{7,39}")
@@ -26,7 +27,18 @@ def expand(repository: Path, environment: Mapping[str, str], digits: str, ref: s
 
     def run_git(*arguments: str, stdin: str = "") -> str:
         command = ["git", "--no-replace-objects", f"--git-dir={repository}", *arguments]
-        result = subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
+        try:
+            result = subprocess.run(
+                command,
+                input=stdin,
+                env=environment,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=GIT_TIMEOUT_S,
+            )
+        except subprocess.TimeoutExpired:
+            raise GitCommandError(f"git {arguments[0]} did not end within {GIT_TIMEOUT_S:g} s") from None
         if result.returncode:
             raise GitCommandError(
                 f"git {arguments[0]} failed with exit code {result.returncode}: {result.stderr[:2000]}"

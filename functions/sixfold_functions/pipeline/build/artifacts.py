@@ -176,7 +176,7 @@ async def unpack(
 def _undo_umask(working_copy: Path) -> None:
     """Gives the files the modes of their commit, 0644 and 0755, if this process's umask has made them private."""
     if working_copy.stat().st_mode & archive.MODE_MASK != archive.MODE_MASK:
-        subprocess.run(["chmod", "-R", "a+rX", "--", working_copy], check=True, capture_output=True)
+        directories.run_file_command("chmod", "-R", "a+rX", "--", working_copy)
 
 
 async def as_archive(process: Process, artifact: Artifact, archive_format: str, execution: str) -> Artifact:
@@ -215,7 +215,7 @@ async def _save(process: Process, artifact: Artifact, target: Path) -> None:
 def _translate_errors() -> Iterator[None]:
     try:
         yield
-    except (GitError, archive.ArchiveError, content_store.ObjectError, OSError, subprocess.CalledProcessError) as error:
+    except (GitError, archive.ArchiveError, content_store.ObjectError, OSError, subprocess.SubprocessError) as error:
         raise ArtifactError(str(error)) from error
 
 

@@ -26,6 +26,7 @@ UIDS = range(65_520, 65_534)
 """User ids that neither systemd nor Debian assigns. They also exist in containers."""
 DIRECTORIES = Path("/var/lib/sixfold-builds")
 """Directory that contains a directory and a lock file for each build user."""
+_KILL_TIMEOUT_S = 60.0
 
 
 class BuildUserError(SixfoldError):
@@ -54,9 +55,9 @@ class BuildUser:
                 os.chown(name, self.uid, self.uid, dir_fd=descriptor, follow_symlinks=False)
 
     def kill_processes(self) -> None:
-        """Kills all processes of the Unix user that runs this build."""
+        """Kills all processes of the Unix user that runs this build. Raises TimeoutExpired if some may remain."""
         kill = [*self.command, "/bin/sh", "-c", "kill -KILL -1"]
-        subprocess.run(kill, check=False, capture_output=True, stdin=subprocess.DEVNULL)
+        subprocess.run(kill, check=False, capture_output=True, stdin=subprocess.DEVNULL, timeout=_KILL_TIMEOUT_S)
 
     def clear(self) -> None:
         """Kills all processes of the Unix user that runs this build, and deletes that user's directory."""

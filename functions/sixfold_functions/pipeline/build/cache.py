@@ -80,7 +80,7 @@ class Cache:
                 if (entry / _SIZE).exists():
                     try:
                         count = await directories.run_in_thread(self._restore, entry)
-                    except (OSError, PrivateFileError, subprocess.CalledProcessError) as error:
+                    except (OSError, PrivateFileError, subprocess.SubprocessError) as error:
                         self._log.write_line(f"the cache was not restored completely: {error}")
                     else:
                         self._log.write_line(
@@ -97,7 +97,7 @@ class Cache:
             target = directories.resolve_within(self._directory, self._directory / path)
             if target and os.path.lexists(cached) and not os.path.lexists(target):
                 target.parent.mkdir(parents=True, exist_ok=True)
-                subprocess.run(["cp", "-a", "--", cached, target], check=True, capture_output=True)
+                directories.run_file_command("cp", "-a", "--", cached, target)
                 count += 1
         return count
 
@@ -113,7 +113,7 @@ class Cache:
         async with _get_lock(entry).hold(self._process.clock):
             try:
                 self._log.write_line(await directories.run_in_thread(self._store, entry))
-            except (OSError, PrivateFileError, subprocess.CalledProcessError) as error:
+            except (OSError, PrivateFileError, subprocess.SubprocessError) as error:
                 self._log.write_line(f"the cache is not stored: {error}")
                 await directories.run_in_thread(sandbox.remove_directory, entry)
         await directories.run_in_thread(_evict, entry.parent)
@@ -144,7 +144,7 @@ class Cache:
             if source and source != self._directory and source.exists()
         }
         if sources:  # a directory that cannot be read would count as empty
-            subprocess.run(["chmod", "-R", "u+rX", "--", *sources.values()], check=True, capture_output=True)
+            directories.run_file_command("chmod", "-R", "u+rX", "--", *sources.values())
         size = sum(
             disk_usage.measure_size(source, BYTES_MAX) if source.is_dir() else source.stat().st_size
             for source in sources.values()
@@ -158,9 +158,7 @@ class Cache:
             # Skip a path that was already moved with its parent directory, or that now goes through a link.
             if directories.resolve_within(self._directory, sources[path]) == sources[path] and sources[path].exists():
                 # Between file systems, `shutil.move` would fill sparse files and copy each hard link.
-                subprocess.run(
-                    ["mv", "--", sources[path], entry / _compute_digest(path)], check=True, capture_output=True
-                )
+                directories.run_file_command("mv", "--", sources[path], entry / _compute_digest(path))
         SIZE_FILE.write(entry / _SIZE, size)
         return f"stored {size / (1 << 20):.1f} MiB in the cache"
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -24,6 +25,7 @@ RESULT = "result.json"
 STARTS = "starts"
 LOCK = "lock"
 FILES = "files"
+_FILE_COMMAND_TIMEOUT_S = 3600.0
 RETENTION_S = 30 * 24 * 3600
 RETAINED_BUILDS_MAX = 5000
 RETENTION_BYTES = 2 << 30
@@ -65,6 +67,11 @@ def resolve_within(top: Path, path: Path) -> Path | None:
     except (OSError, RuntimeError, ValueError):  # a loop of links, or a null character
         return None
     return resolved if resolved.is_relative_to(top) and resolved == resolved.resolve() else None
+
+
+def run_file_command(*command: str | Path) -> None:
+    """Runs a command such as `cp` or `chmod`, and blocks until its end. Raises OSError or SubprocessError."""
+    subprocess.run(command, check=True, capture_output=True, timeout=_FILE_COMMAND_TIMEOUT_S)
 
 
 async def run_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

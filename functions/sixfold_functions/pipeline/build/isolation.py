@@ -8,14 +8,15 @@ Source: bwrap(1), podman-run(1), Docker's reference of `docker container run`.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shutil
+import subprocess
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from sixfold import errors, platform
+from sixfold.concurrency import commands
 from sixfold_functions.pipeline.build.build_user import BuildUser
 from sixfold_functions.pipeline.build.processes import MARK
 from sixfold_functions.pipeline.model import BuildOptions
@@ -128,22 +129,14 @@ def _plan_container(run: str, directory: Path, options: BuildOptions, user: Buil
 async def remove_container(run: str) -> None:
     """Kills and removes the container of the build with the id `run`, if there is one."""
     if engine := _find_engine():
-        devnull = asyncio.subprocess.DEVNULL
-        child = await asyncio.create_subprocess_exec(
-            engine,
-            "rm",
-            "--force",
-            "--volumes",
-            _format_container_name(run),
-            stdin=devnull,
-            stdout=devnull,
-            stderr=devnull,
+        command = (engine, "rm", "--force", "--volumes", _format_container_name(run))
+        await commands.run(
+            command,
+            timeout_s=_REMOVE_TIMEOUT_S,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            may_leave_children=True,
         )
-        try:
-            await asyncio.wait_for(child.wait(), _REMOVE_TIMEOUT_S)
-        except TimeoutError:
-            child.kill()
-            await child.wait()
 
 
 def _find_engine() -> str:

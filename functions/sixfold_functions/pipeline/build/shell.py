@@ -22,6 +22,7 @@ from sixfold_functions.pipeline.build import isolation as isolations
 from sixfold_functions.pipeline.build import processes
 from sixfold_functions.pipeline.build.isolation import Isolation
 from sixfold_functions.pipeline.build.logs import BuildLog, find_partial_suffix
+from sixfold_functions.shared import process_tree
 
 GRACE_S = 5.0
 """Time between SIGTERM and SIGKILL for a command that exceeds its time limit."""
@@ -137,7 +138,7 @@ class Shell:
         """Returns the processes of the build."""
         assert self._child is not None
         user = self._isolation.user
-        return processes.list_descendants(self.init or self._child.pid, user.uid if user and not self.init else None)
+        return process_tree.list_descendants(self.init or self._child.pid, user.uid if user and not self.init else None)
 
     async def terminate(self) -> None:
         """Sends SIGTERM to the build's processes, and waits up to `GRACE_S` for the running command to end."""

@@ -20,6 +20,7 @@ from sixfold import errors
 from sixfold.bus.acls import AccessList
 from sixfold.bus.base import BusUnavailableError
 from sixfold.catalog import load_catalog
+from sixfold.concurrency import commands
 from sixfold.gateway.aws.errors import AwsError
 from sixfold.process import Process
 from sixfold.release.checks import protocol
@@ -27,7 +28,7 @@ from sixfold.release.checks.protocol import Report, Request
 from sixfold.telemetry import logs
 from sixfold_functions.iam import client as iam
 from sixfold_functions.serverless import catalog, changes
-from sixfold_functions.serverless.build import commands, installation
+from sixfold_functions.serverless.build import installation
 from sixfold_functions.serverless.build.objects import build_owner, read_manifest
 from sixfold_functions.serverless.isolation import permissions
 from sixfold_functions.serverless.isolation.launch import open_launch

@@ -17,8 +17,9 @@ from typing import NamedTuple
 import uv
 from packaging.utils import canonicalize_name
 
+from sixfold.concurrency import commands
 from sixfold.telemetry import logs
-from sixfold_functions.serverless.build import commands, package_index, system_packages
+from sixfold_functions.serverless.build import package_index, system_packages
 from sixfold_functions.serverless.build.errors import BuildError
 from sixfold_functions.serverless.build.requirements import FILE_BYTES_MAX, Pins, Requirements, read_pins
 from sixfold_functions.serverless.build.system_packages import SIXFOLD, Constraint

@@ -18,9 +18,8 @@ import msgspec
 
 from sixfold import errors, platform
 from sixfold.process import Process
-from sixfold.release import channel as channels
 from sixfold.release.protocol import FORKED, Setup
-from sixfold.supervisor import child, spawn
+from sixfold.supervisor import child, fork_channel, spawn
 from sixfold.telemetry import logs
 from sixfold_functions.serverless.build.installation import install
 from sixfold_functions.serverless.host.output import Output
@@ -50,7 +49,7 @@ class ForkedChild:
         self,
         descriptor: int,
         status: socket.socket,
-        channel: channels.Channel,
+        channel: fork_channel.Channel,
         output: Output,
         limit: Limits,
         cleanup: contextlib.AsyncExitStack,
@@ -147,7 +146,7 @@ class ForkServer:
                 arguments=(msgspec.json.encode(argument).decode(),),
                 added={**variables, "TMPDIR": str(visible_path)},
                 removed=(),
-                descriptors=(channels.VARIABLE, *descriptors),
+                descriptors=(fork_channel.VARIABLE, *descriptors),
             )
             with contextlib.ExitStack() as own_ends, contextlib.ExitStack() as other_ends:
                 status, server_status = _create_socket_pair(own_ends, other_ends)
@@ -170,7 +169,7 @@ class ForkServer:
                 if message != FORKED or not received:
                     raise StartError("the fork server has ended or cannot fork; see `sixfold logs forkserver`")
                 limit = self._limit.create_separate(directory)
-                forked = ForkedChild(received[0], status, channels.Channel(end), output, limit, cleanup.pop_all())
+                forked = ForkedChild(received[0], status, fork_channel.Channel(end), output, limit, cleanup.pop_all())
                 own_ends.pop_all()
                 return forked
 
@@ -226,7 +225,7 @@ async def _open_fork_server(process: Process, version: Version) -> AsyncIterator
 async def _wait_for_import(server: spawn.ChildProcess, channel: socket.socket, output: Output) -> None:
     try:
         async with asyncio.timeout(IMPORT_TIMEOUT_S):
-            response = await channels.Channel(channel).receive(spawn.ForkResponse)
+            response = await fork_channel.Channel(channel).receive(spawn.ForkResponse)
             if response is None:
                 code = await server.wait()
                 output.close()

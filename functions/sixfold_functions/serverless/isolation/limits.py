@@ -21,7 +21,7 @@ from typing import NamedTuple
 from sixfold import platform
 from sixfold.aws_lambda.execution_environment import ExceededLimit
 from sixfold.clock import Clock
-from sixfold_functions.shared import disk_usage, process_memory
+from sixfold_functions.shared import disk_usage, process_memory, process_tree
 
 THREADS_MAX = 1024
 """The limit for the threads of a process and its descendants. Each process has at least one."""
@@ -105,7 +105,7 @@ async def enforce_limits(
 
     def measure() -> _Measurement:
         nonlocal scan_at_s
-        pids, thread_count = _list_tree(pid, exempt)
+        pids, thread_count = process_tree.sample_tree(pid, exempt=exempt, threads_max=THREADS_MAX)
         if thread_count > THREADS_MAX:
             return _Measurement(pids, ExceededLimit(f"exceeded its limit of {THREADS_MAX} processes and threads"))
         used_bytes = process_memory.measure_bytes(pids, exact_above_bytes=bytes_max)
@@ -139,22 +139,6 @@ def _check_files(pids: Sequence[int], directories: Sequence[LimitedDirectory]) -
         if used_bytes > FILES_MB_MAX * _MIB:
             return ExceededLimit(f"exceeded the limit of {FILES_MB_MAX} MB for {directory.description}")
     return None
-
-
-def _list_tree(root_pid: int, exempt: Collection[int]) -> tuple[list[int], int]:
-    """Returns the process and its descendants, and the number of their threads. Stops above `THREADS_MAX`."""
-    pids = [root_pid]
-    thread_count = 0
-    for pid in pids:  # grows meanwhile
-        with contextlib.suppress(OSError):
-            threads = os.listdir(platform.process_path(pid, "task"))
-            thread_count += len(threads)
-            for thread in threads:
-                children = map(int, platform.read_process_file(pid, f"task/{thread}/children").split())
-                pids += [child for child in children if child not in exempt]
-        if thread_count > THREADS_MAX:
-            break
-    return pids, thread_count
 
 
 def _prefer_for_oom_killer(pid: int) -> None:

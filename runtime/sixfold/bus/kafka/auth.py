@@ -6,6 +6,7 @@ import asyncio
 import functools
 import shlex
 import ssl
+import subprocess
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from sixfold import errors
 from sixfold.bus.kafka import aiokafka_internals, settings
 from sixfold.bus.kafka.connection import probe_broker
 from sixfold.bus.kafka.settings import KafkaSettings
+from sixfold.concurrency import commands
 
 # Tokens for OAUTHBEARER: from a command, a file, or the token endpoint of an OpenID provider.
 # aiokafka requests a token for each connection. It does not support re-authentication (KIP-368): a broker closes the
@@ -121,23 +123,16 @@ def _describe_source(security: settings.Security) -> str:
 async def _run_token_command(command: str) -> str:
     argv = shlex.split(command)
     try:
-        process = await asyncio.create_subprocess_exec(
-            *argv,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
+        outcome = await commands.run(
+            argv, timeout_s=TIMEOUT_S, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, may_leave_children=True
         )
     except OSError as error:
         raise TokenError(f"{settings.PREFIX}TOKEN_COMMAND: cannot run {argv[0]}: {error.strerror}") from error
-    try:
-        output, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    if process.returncode != 0:
-        raise TokenError(f"{settings.PREFIX}TOKEN_COMMAND: {argv[0]} failed with exit code {process.returncode}")
-    return output.decode(errors="replace").strip()
+    if outcome.exit_code is None:
+        raise TimeoutError
+    if outcome.exit_code:
+        raise TokenError(f"{settings.PREFIX}TOKEN_COMMAND: {argv[0]} failed with exit code {outcome.exit_code}")
+    return outcome.stdout.decode(errors="replace").strip()
 
 
 def _read_token_file(path: Path) -> str:

@@ -45,7 +45,7 @@ async def test_one_shell_runs_the_commands_until_one_fails(machine: Machine) -> 
             "command 1 of 2 (echo reason >&2; exit 3) failed with exit code 3",
         ),
         (("false\necho never",), "echo never", "command 1 of 1 (false …) failed with exit code 1"),
-        (("true", "kill -SEGV $$"), "", "command 2 of 2 (kill -SEGV $$) failed with exit code 139 (signal 11)"),
+        (("true", "kill -SEGV $$"), "", "command 2 of 2 (kill -SEGV $$) failed with exit code 139 (killed by SIGSEGV)"),
     ]
     for commands, output, failure in cases:
         report, stdout = await machine.build(*commands)

@@ -1,18 +1,21 @@
-"""Messages between a forked process and the process that has requested it: four bytes with the length, then JSON."""
+"""Messages of fork servers and of the processes that they fork: four bytes with the length, then JSON."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import socket
+import struct
 from typing import Any
 
 import msgspec
 
-from sixfold.supervisor.spawn import BYTES_MAX, LENGTH
-
 VARIABLE = "SIXFOLD_CHANNEL_FD"
 """Socket on which a process of a released version exchanges messages with the process that has requested it."""
+LENGTH = struct.Struct("!I")
+BYTES_MAX = 16 * 1024 * 1024
+"""Maximum size of a message. Linux takes a command line and an environment of 6 MB together (execve(2)); JSON may
+double it."""
 _CHUNK_BYTES = 64 * 1024
 
 
