@@ -18,7 +18,9 @@ from typing import Any
 import structlog
 
 from sixfold import clock as clocks
+from sixfold.concurrency import commands
 from sixfold.concurrency.backoff import Backoff
+from sixfold.concurrency.tasks import cancel_and_wait
 from sixfold.supervisor import control, entrypoint, spawn, supervisor_channel
 from sixfold.supervisor.plan import ProcessSpec
 from sixfold.telemetry import logs
@@ -119,7 +121,6 @@ def count_failures_after(policy: RestartPolicy, failures: int, ran_s: float) -> 
 
 _TAIL_BYTES = 4096
 _REASON_CHARS = 300
-_SIGNAL_NAMES = {signal_number.value: signal_number.name for signal_number in signal.Signals}
 """Real-time signals have no name."""
 
 
@@ -221,9 +222,7 @@ class Child:
 
     async def close(self) -> None:
         """Cancels this object's remaining asyncio tasks. Call it after the child process has ended."""
-        for task in list(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def apply(self, event: ChildEvent) -> None:
         """Moves the child process to its next state for `event`.
@@ -320,8 +319,7 @@ class Child:
                 self._signal(signal.SIGTERM)
             monitor_task = self._start_task(self._monitor(supervisor_end))
             code = await self._process.wait()
-            monitor_task.cancel()
-            await asyncio.gather(monitor_task, return_exceptions=True)
+            await cancel_and_wait(monitor_task)
             return code
 
     async def _spawn(self, child_end: socket.socket) -> spawn.ChildProcess:
@@ -401,14 +399,12 @@ class Child:
 
 def describe_exit(code: int, last_line: str) -> str:
     """Describes the end of a process by its exit code and by the last line of its log, which is truncated."""
-    if code < 0:
-        return f"killed by {_SIGNAL_NAMES.get(-code, f'signal {-code}')}"
-    if code == 0 or not last_line:
-        return f"exit code {code}"
+    if code <= 0 or not last_line:
+        return commands.describe_exit(code)
     with contextlib.suppress(ValueError, RecursionError):
         entry = json.loads(last_line)
         if isinstance(entry, dict):
             last_line = str(entry.get("error") or entry.get("event") or last_line)
     if len(last_line) > _REASON_CHARS:
         last_line = f"{last_line[:_REASON_CHARS].rsplit(' ', 1)[0]} … (the rest is in its log)"
-    return f"exit code {code}: {last_line}"
+    return f"{commands.describe_exit(code)}: {last_line}"
