@@ -505,6 +505,23 @@ def read_process_file(pid: int, name: str) -> bytes:
         return b""
 
 
+def list_open_inodes(device: int) -> set[int]:
+    """Returns the inodes on `device` that processes have open or mapped, as far as this user can see that."""
+    inodes = set()
+    for pid in process_ids():
+        process = Path(process_path(pid, ""))
+        links = [process / "exe"]
+        for name in ("fd", "map_files"):
+            with contextlib.suppress(OSError):
+                links += (process / name).iterdir()
+        for link in links:
+            with contextlib.suppress(OSError):
+                status = link.stat()
+                if status.st_dev == device:
+                    inodes.add(status.st_ino)
+    return inodes
+
+
 def count_threads() -> int:
     """Returns the number of this process's threads, with those of C libraries. Raises UnsupportedPlatformError."""
     require_procfs("counting threads")

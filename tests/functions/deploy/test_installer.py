@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -89,22 +90,42 @@ def test_the_next_install_takes_away_what_the_last_one_brought_and_nothing_else(
     }
 
 
-@pytest.mark.parametrize(("options", "problem"), [("ro", "read-only file system"), ("size=64k", "are free")])
-def test_a_file_system_that_cannot_take_the_revision_is_noticed_before_the_last_one_is_removed(
-    directory: StateDirectory, tmp_path: Path, options: str, problem: str
-) -> None:
-    installer.install(directory, GROUP, spec(ALL), revision(tmp_path / "r1", "a"))
-    archive = write_files(tmp_path / "r2", {"large": "x" * 100_000})
-    mount_point = directory.root / "mnt"
+@contextlib.contextmanager
+def mount_tmpfs(mount_point: Path, options: str) -> Iterator[None]:
     mount_point.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", options, "none", mount_point], check=False).returncode:
         missing("only root can mount a file system")
     try:
-        with pytest.raises(installer.InstallError, match=problem):
-            installer.install(directory, GROUP, spec("  - {source: /, destination: /mnt/web}\n"), archive)
+        yield
     finally:
         subprocess.run(["umount", mount_point], check=True)
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [("ro", "read-only file system"), ("size=64k", r"lacks \d+ bytes"), ("nr_inodes=8", r"lacks \d+ inodes")],
+)
+def test_a_file_system_that_cannot_take_the_revision_is_noticed_before_the_last_one_is_removed(
+    directory: StateDirectory, tmp_path: Path, options: str, problem: str
+) -> None:
+    installer.install(directory, GROUP, spec(ALL), revision(tmp_path / "r1", "a"))
+    archive = revision(tmp_path / "r2", *map(str, range(40)))
+    with mount_tmpfs(directory.root / "mnt", options), pytest.raises(installer.InstallError, match=problem):
+        installer.install(directory, GROUP, spec("  - {source: /, destination: /mnt/web}\n"), archive)
     assert tree(directory) == {"mnt", "srv", "srv/web", "srv/web/a"}
+
+
+def test_the_space_of_the_last_revision_counts_unless_a_process_has_its_files_open(
+    directory: StateDirectory, tmp_path: Path
+) -> None:
+    archive = write_files(tmp_path / "r", {"large": "x" * 700_000})
+    installed = directory.root / "srv/web/large"
+    with mount_tmpfs(directory.root / "srv", "size=1m"):
+        installer.install(directory, GROUP, spec(ALL), archive)
+        with installed.open(), pytest.raises(installer.InstallError, match="stop the programs"):
+            installer.install(directory, GROUP, spec(ALL), archive)
+        assert installed.stat().st_size == 700_000
+        installer.install(directory, GROUP, spec(ALL), archive)
 
 
 @pytest.mark.parametrize("completed_steps", range(7))

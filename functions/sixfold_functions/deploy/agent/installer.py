@@ -14,6 +14,7 @@ import contextlib
 import errno
 import functools
 import grp
+import math
 import os
 import posixpath
 import pwd
@@ -21,11 +22,12 @@ import re
 import shutil
 import stat
 import subprocess
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
 from pathlib import Path
 
 import msgspec
 
+from sixfold import platform
 from sixfold.errors import SixfoldError
 from sixfold.files import private_files
 from sixfold.files.archive import MODE_MASK, write_file
@@ -253,6 +255,8 @@ class _PlanBuilder:
 
 _TEMPORARY_NAME = ".sixfold-new"
 """Name of a file during the copy. It is renamed when it is complete."""
+_BLOCK_BYTES_MAX = 4096
+"""File systems that report larger blocks, such as ZFS, store small files in less."""
 _ACL_NAME = re.compile(r"(?:d:|default:)?(u|user|g|group):(?!\d+:)([^:]+):")
 """The start of an ACL entry that has a user or group by name, not by number."""
 
@@ -288,29 +292,51 @@ def install(directory: StateDirectory, group_id: str, spec: AppSpec, archive: Pa
 
 def _check_file_systems(plan: Plan, removed: Set[Path]) -> None:
     """Raises InstallError if a file system of `plan` is read-only, or too small even after the `removed` paths."""
-    needed_bytes = collections.Counter[int]()
+    sizes_by_device = collections.defaultdict[int, list[int]](list)
     directories: dict[int, Path] = {}
     find_existing = functools.cache(_find_existing_directory)
-    for instruction in plan.instructions:
-        if not isinstance(instruction, Mkdir | Copy):
-            continue
-        directory, device = find_existing(Path(instruction.path).parent)
+    creations = [instruction for instruction in plan.instructions if isinstance(instruction, Mkdir | Copy)]
+    for creation in creations:
+        directory, device = find_existing(Path(creation.path).parent)
         directories[device] = directory
-        if isinstance(instruction, Copy):
-            needed_bytes[device] += os.lstat(instruction.source).st_size
-    overwritten = {Path(copy.path) for copy in plan.instructions if isinstance(copy, Copy)}
-    for path in removed | overwritten:
-        with contextlib.suppress(OSError):
-            status = path.lstat()
-            needed_bytes[status.st_dev] -= status.st_size
+        sizes_by_device[device].append(os.lstat(creation.source).st_size if isinstance(creation, Copy) else 0)
+    replaced = removed | {Path(creation.path) for creation in creations}
     for device, directory in directories.items():
-        usage = os.statvfs(directory)
-        free_bytes = usage.f_frsize * (usage.f_bavail if os.geteuid() else usage.f_bfree)
-        if usage.f_blocks and needed_bytes[device] > free_bytes:  # without a limit, a file system reports no blocks
+        sizes = sizes_by_device[device]
+        if _find_shortage(directory, sizes, ()) and (
+            shortage := _find_shortage(directory, sizes, _list_freed(replaced, device))
+        ):
             raise InstallError(
-                f"the revision needs {needed_bytes[device]} more bytes in {directory}, and {free_bytes} are free; "
-                "delete other files there"
+                f"{directory} lacks {shortage} for the revision; delete other files there, or stop the programs that "
+                "use the old ones"
             )
+
+
+def _find_shortage(directory: Path, sizes: Sequence[int], freed: Sequence[os.stat_result]) -> str:
+    """Returns what the file system lacks for files with these `sizes`, for example `4096 bytes`; empty if they fit."""
+    usage = os.statvfs(directory)
+    block_bytes = min(usage.f_frsize, _BLOCK_BYTES_MAX)
+    needed_bytes = sum(math.ceil(size / block_bytes) * block_bytes for size in sizes)
+    free_bytes = usage.f_frsize * (usage.f_bavail if os.geteuid() else usage.f_bfree)
+    missing_bytes = needed_bytes - free_bytes - sum(512 * status.st_blocks for status in freed)
+    missing_inodes = len(sizes) - usage.f_ffree - len(freed)
+    # A file system without a limit reports no blocks, or no inodes.
+    if usage.f_blocks and missing_bytes > 0:
+        return f"{missing_bytes} bytes"
+    return f"{missing_inodes} inodes" if usage.f_files and missing_inodes > 0 else ""
+
+
+def _list_freed(paths: Set[Path], device: int) -> list[os.stat_result]:
+    """Returns the files on `device` whose space is free once `paths` are deleted: no process or other link has them."""
+    open_inodes = platform.list_open_inodes(device)
+    statuses = [path.lstat() for path in paths if os.path.lexists(path)]
+    return [
+        status
+        for status in statuses
+        if status.st_dev == device
+        and status.st_ino not in open_inodes
+        and (status.st_nlink == 1 or stat.S_ISDIR(status.st_mode))
+    ]
 
 
 def _find_existing_directory(path: Path) -> tuple[Path, int]:
