@@ -28,6 +28,7 @@ from sixfold_functions.serverless import changes
 from sixfold_functions.serverless.build.archive import pack
 from sixfold_functions.serverless.build.objects import store_code
 from sixfold_functions.serverless.catalog import APPLICATIONS, FUNCTIONS, RELEASES, STATUS, STORE, Catalog
+from sixfold_functions.serverless.invocation.routing import find_application
 from sixfold_functions.serverless.isolation.role import format_function_arn as format_arn
 from sixfold_functions.serverless.model import (
     LATEST,
@@ -66,6 +67,7 @@ __all__ = [
     "parse_duration_s",
     "promote",
     "read_release",
+    "read_tags",
     "redrive_left_letters",
     "require_system",
     "start_configuration",
@@ -374,6 +376,12 @@ async def describe_release(call: iam.ApiCall, name: str, release_id: str) -> Rel
     if release is None or release.application != name:
         raise errors.UnknownNameError(f"{name[:100]} has no release {release_id[:100]}")
     return release
+
+
+async def read_tags(process: Process, name: str) -> dict[str, str]:
+    """Returns the tags of the application or function `name`; none if it is unknown."""
+    application = find_application(await STORE.read(process), name)
+    return {} if application is None else dict(application.tags)
 
 
 async def read_release(process: Process, release_id: str) -> Release | None:

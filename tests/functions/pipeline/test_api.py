@@ -260,6 +260,7 @@ def test_a_function_that_fails_is_missing_or_is_not_allowed_fails_its_action_at_
         "Function not found": {"FunctionName": "none"},
         "function:reader:live": {"FunctionName": "reader:live"},
         "expected the name of a function": {"FunctionName": "../reader"},
+        "belongs to a service": {"FunctionName": "pipeline.advance"},
         "do not allow lambda:InvokeFunction": {"FunctionName": "reader", "roleArn": cloud.powerless},
     }
     calls = [

@@ -7,15 +7,19 @@ of the Lambda function fails the action or rule at once. Source of the payload's
 
 from __future__ import annotations
 
+import asyncio
+
 import msgspec
 
 from sixfold import errors
 from sixfold.aws_lambda.reference import Reference, parse_configured
+from sixfold.catalog import load_catalog
 from sixfold.files import system_file
 from sixfold.gateway.aws import account
 from sixfold.process import Process
 from sixfold_functions.pipeline import client, model, permission
 from sixfold_functions.pipeline.model import Work
+from sixfold_functions.shared.policy import condition_keys
 
 INVOCATION_S_MAX = 930.0
 """A little more than Lambda's longest time limit."""
@@ -37,7 +41,7 @@ async def invoke(process: Process, work: Work, job: str) -> None:
             f"FunctionName is {function_name[:200]!r}; expected the name of a function, with or without `:ALIAS`, or "
             f"its ARN in the account {account.ACCOUNT}"
         )
-    await permission.require(process, work, "lambda:InvokeFunction", reference.format_arn())
+    await _authorize(process, work, reference)
     execution = (await client.read_history(process)).find_execution(work.pipeline_id, work.execution)
     run = execution.run(work.run) if execution else None
     if execution is None or run is None:  # the state may be published after the request
@@ -51,6 +55,19 @@ async def invoke(process: Process, work: Work, job: str) -> None:
         "data": {member: data[member] for member in _MEMBERS if member in data},
     }
     await _call(process, reference, msgspec.json.encode({"CodePipeline.job": event}))
+
+
+async def _authorize(process: Process, work: Work, reference: Reference) -> None:
+    """Applies the rules of Lambda's API to the pipeline's role, because `_call` signs as the operator."""
+    from sixfold_functions.serverless import client as serverless
+
+    if work.by_operator and not work.role_arn:
+        return
+    tag_keys = condition_keys.from_resource_tags(await serverless.read_tags(process, reference.name))
+    await permission.require(process, work, "lambda:InvokeFunction", reference.format_arn(), tag_keys)
+    services = await asyncio.to_thread(load_catalog)
+    if reference.name in services.functions:
+        raise permission.DeniedError(f"{reference.name} belongs to a service; only the operator may invoke it")
 
 
 async def _call(process: Process, reference: Reference, payload: bytes) -> None:
