@@ -23,6 +23,7 @@ from sixfold.dashboard.blocks import (
     link,
 )
 from sixfold.dashboard.panel import Panel, View
+from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_functions.deploy import client as deploy
 from sixfold_functions.pipeline import catalog, client, model, routes
 from sixfold_functions.pipeline.build import logs
@@ -139,8 +140,9 @@ def _format_revision(execution: Any) -> Code:
 async def _render_detail(view: View, run: str, summary: str) -> list[Cell]:
     """Returns the summary of an action, and a link to its deployment if it has one."""
     cells: list[Cell] = [blocks.shorten(summary, _DETAIL_CHARS_MAX)] if summary else []
-    if run in (await deploy.read_history(view.process)).deployments:
-        cells.append(link("Deployment", "deployments", id=run))
+    deployment_id = derive_deployment_id(run)
+    if deployment_id in (await deploy.read_history(view.process)).deployments:
+        cells.append(link("Deployment", "deployments", id=deployment_id))
     return cells
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from sixfold.gateway.aws.errors import AwsError
+from sixfold_events.types.deploy import derive_deployment_id
 from sixfold_events.types.pipeline import Artifact
 from sixfold_functions.aws.operation import Access, Operation, Result
 from sixfold_functions.deploy import client as deploy
@@ -303,7 +304,7 @@ async def _list_targets(request: CodePipelineRequest) -> Result:
         await request.require_pipeline(name or owner or "")
     if owner is None or name not in (None, owner):
         raise AwsError("ActionExecutionNotFoundException", f"There is no action execution with the id {run[:100]}")
-    deployment = (await deploy.read_history(request.process)).deployments.get(run)
+    deployment = (await deploy.read_history(request.process)).deployments.get(derive_deployment_id(run))
     targets = await deploy.read_targets(request.process, deployment) if deployment else {}
     filters = [
         target_filter["values"]
