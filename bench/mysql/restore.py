@@ -15,7 +15,7 @@ import time
 
 from bench.mysql import databases
 from bench.runtime.sides import SideError
-from sixfold import clock
+from sixfold import times
 
 ROUNDS = 5
 MEGABYTES = 1000
@@ -64,7 +64,7 @@ async def measure(megabytes: int = MEGABYTES, rounds: int = ROUNDS, bus: str = "
         await login.run("DROP TABLE filler")
         for directory in system.data_dir.glob("mysql/*/snapshot-*"):  # a restore must do with the store
             shutil.rmtree(directory)
-        to = ("--to", clock.format_ms(second * 1000))
+        to = ("--to", times.format_time(second * 1000))
         restores_s = [await _time_creation(source, "restore", state, *to) for _ in range(rounds)]
     return {"restore_mb": megabytes, "restore_s": statistics.median(restores_s), "clone_s": statistics.median(clones_s)}
 

@@ -1,4 +1,4 @@
-"""The `Clock` interface, and conversion between Unix milliseconds and ISO 8601 text.
+"""The `Clock` interface, and waits on it.
 
 Only this module reads the real clock. Other modules take a `Clock` as a parameter, so tests and the simulator can
 control the time and replay a failure from its seed.
@@ -7,60 +7,11 @@ control the time and replay a failure from its seed.
 from __future__ import annotations
 
 import asyncio
-import datetime
-import re
 import time
 import weakref
 from typing import NamedTuple, Protocol
 
-from sixfold import errors, platform
-
-_EXAMPLE = "2026-11-25T12:00:03Z"
-_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_AGO = re.compile(r"([0-9]{1,9})([smhd])")
-_UNITS_MS = {"s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_UNIX_MS = re.compile(r"0|[0-9]{13}")
-"""A number of another length is more likely a date, such as 20261229, or in seconds."""
-_LAST_MS = 253_402_300_799_999
-"""The end of the year 9999."""
-
-
-def to_datetime(time_ms: int) -> datetime.datetime:
-    """Converts Unix milliseconds to a time in UTC, at most to the end of the year 9999."""
-    return _EPOCH + datetime.timedelta(milliseconds=min(time_ms, _LAST_MS))
-
-
-def format_ms(ms: int) -> str:
-    """Formats a time in Unix milliseconds as ISO 8601 text in UTC. For 0, returns the word "never"."""
-    if not ms:
-        return "never"
-    return to_datetime(ms).isoformat(timespec="milliseconds" if ms % 1000 else "seconds").replace("+00:00", "Z")
-
-
-def format_second(time_ms: int) -> str:
-    """Formats a time in Unix milliseconds as ISO 8601 text in UTC, rounded down to a second."""
-    return to_datetime(time_ms).isoformat(timespec="seconds").replace("+00:00", "Z")
-
-
-def parse_ms(text: str) -> int:
-    """Returns the Unix milliseconds of a time that a person gave. Raises UsageError.
-
-    Accepts ISO 8601 with a zone, Unix milliseconds, and a duration such as `10m`, which means that long ago.
-    """
-    if _UNIX_MS.fullmatch(text):
-        return int(text)
-    if ago := _AGO.fullmatch(text):
-        return max(0, now_ms(SystemClock()) - int(ago[1]) * _UNITS_MS[ago[2]])
-    try:
-        moment = datetime.datetime.fromisoformat(text)
-    except ValueError:
-        raise errors.UsageError(
-            f"{text[:40]!r} is not a time; expected for example {_EXAMPLE}, 10m for ten minutes ago, or Unix "
-            "milliseconds with 13 digits"
-        ) from None
-    if moment.tzinfo is None:
-        raise errors.UsageError(f"{text[:40]} has no time zone; end it with Z or an offset, for example {_EXAMPLE}")
-    return (moment - _EPOCH) // datetime.timedelta(milliseconds=1)
+from sixfold import platform
 
 
 class BootTime(NamedTuple):

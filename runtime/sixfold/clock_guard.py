@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.files import private_files, state_file
 
 DAY_MS = 24 * 3_600_000
@@ -63,7 +64,7 @@ class Step(msgspec.Struct, frozen=True):
         """Returns a sentence for operators."""
         direction = "forward" if self.to_ms > self.from_ms else "back"
         occasion = " while the machine was off" if self.is_across_reboot else ""
-        before, after = (clocks.format_ms(time_ms // 1000 * 1000) for time_ms in (self.from_ms, self.to_ms))
+        before, after = (times.format_time(time_ms, "seconds") for time_ms in (self.from_ms, self.to_ms))
         return f"the clock moved {direction} from {before} to {after}{occasion}"
 
 

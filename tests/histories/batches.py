@@ -23,6 +23,7 @@ from tests.histories.row_events import RowEvents
 from tests.histories.sessions import Sessions
 
 from sixfold import clock as clocks
+from sixfold import times
 
 STEPS = 40
 """The number of steps of a history before each failover. A step has one or several statements."""
@@ -123,7 +124,7 @@ class Batch:
         with contextlib.ExitStack() as until_failover:
             self._run_each(lambda history: self._run_steps(history, failover, until_failover))
             self._compare_servers(f"before the {failover}")
-            moment = clocks.format_ms(clocks.now_ms(self._clock))
+            moment = times.format_time(clocks.now_ms(self._clock))
             self._runner.fail_over(failover)
         return moment
 

@@ -19,6 +19,7 @@ from tests.histories.sessions import Sessions
 from tests.support.waiting import eventually_sync
 
 from sixfold import clock as clocks
+from sixfold import times
 
 STATEMENTS = 100
 """A history has at least this number of statements that succeed."""
@@ -86,7 +87,7 @@ class Runner:
         """Checks a clone. Then drops the schemas of `histories`, and checks a restore to the time before that."""
         with self.copy("clone") as clone:
             self._check_copy("the clone", clone, histories)
-        before_drop = clocks.format_ms(clocks.now_ms(self._clock))
+        before_drop = times.format_time(clocks.now_ms(self._clock))
         self._database.run(*(f"DROP DATABASE {history.sessions.schema}" for history in histories))
         with self.copy("restore", "--to", before_drop) as restored:
             self._check_copy("the restored database", restored, histories)

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from tests.support import brokers, waiting
 from tests.support.payments import Payments
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import TopicPartition
 from sixfold.bus.reader import read_to_end
 
@@ -114,7 +114,7 @@ async def test_a_failover_to_a_mirror_loses_no_event_and_counts_none_twice(java:
         async def repair(payments: Payments, ending: str) -> None:
             async with payments.running() as task:
                 message = await payments.wait_for_error(task, 1299)
-            await payments.repair(message, ending, clocks.format_ms(stopped_ms))
+            await payments.repair(message, ending, times.format_time(stopped_ms))
             await payments.handle([1300])
             assert payments.total == 1301
 

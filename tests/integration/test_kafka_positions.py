@@ -19,8 +19,7 @@ from tests.support import brokers, buses, naming, waiting
 from tests.support.payments import DEADLINE_S, Payments
 from tests.support.records import build_changelog_records, create_topic, publish_numbers, values
 
-from sixfold import Publisher
-from sixfold import clock as clocks
+from sixfold import Publisher, times
 from sixfold.bus import Bus, Consumer, Record, TopicPartition, open_bus
 from sixfold.process import Process
 from sixfold_events.type_registry import TypeRegistry
@@ -145,7 +144,7 @@ async def test_tables_do_not_count_a_partition_again_because_an_offset_is_beyond
     await payments.publish([5])
     async with payments.running() as task:
         message = await payments.wait_for_error(task, 5)
-    await payments.repair(message, repair, clocks.format_ms(stopped_ms))
+    await payments.repair(message, repair, times.format_time(stopped_ms))
     await payments.handle([6])
     assert payments.total == 7
     await delete_topics(payments)

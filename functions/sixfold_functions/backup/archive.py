@@ -29,7 +29,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import changes
 from sixfold.files import object_store
 from sixfold.files.object_store import ObjectMissingError, PrefixedStore, Store
@@ -234,8 +234,8 @@ class Archive:
         sequences = range(newest.first, newest.sequence + 1)
         count = bisect.bisect_right(sequences, at_ms, key=self._read_time_ms)
         if not count:
-            earliest = clocks.format_ms(self.read_point(newest.first).point.at_ms)
-            raise BackupError(f"{self.store.url}: expected a time from {earliest} on, found {clocks.format_ms(at_ms)}")
+            earliest = times.format_time(self.read_point(newest.first).point.at_ms)
+            raise BackupError(f"{self.store.url}: expected a time from {earliest} on, found {times.format_time(at_ms)}")
         return self.read_point(sequences[count - 1]).point
 
     def _read_time_ms(self, sequence: int) -> int:

@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -146,8 +146,8 @@ def _build_summary(data_dir: Path) -> BackupSummary:
     return BackupSummary(
         url=backup_settings.url,
         retention_days=backup_settings.retention_days,
-        earliest=clocks.format_ms(backup_status.earliest_ms),
-        latest=clocks.format_ms(backup_status.latest_ms),
+        earliest=times.format_optional_time(backup_status.earliest_ms),
+        latest=times.format_optional_time(backup_status.latest_ms),
         latest_ms=backup_status.latest_ms,
         age_s=settings.compute_age_s(backup_settings, backup_status, clocks.now_ms(_CLOCK)),
         problem=backup_status.problem,
@@ -285,7 +285,7 @@ async def _restore(
     from sixfold_functions.shared.root_key import root_key, unseal_secrets
 
     data_dir = secrets.data_dir
-    at_ms = None if to is None else clocks.parse_ms(to)
+    at_ms = None if to is None else times.parse_time(to)
     restores.check_empty(data_dir)
     backup = _open(url, secrets)
     with Wait("restoring", "checking that no system writes to the backup") as wait:

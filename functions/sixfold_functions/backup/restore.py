@@ -14,7 +14,7 @@ import msgspec
 
 from sixfold import bus as buses
 from sixfold import clock as clocks
-from sixfold import errors, platform
+from sixfold import errors, platform, times
 from sixfold.bus import changes
 from sixfold.files import private_files, system_file
 from sixfold.process import Process
@@ -144,32 +144,34 @@ def plan_restore(backup: Backup, at_ms: int | None) -> RestorePlan:
     newest = backup.newest
     if at_ms is not None and at_ms // 1000 * 1000 > newest.at_ms + archive.IDLE_MS:
         raise BackupError(
-            f"{backup.url}: expected a time up to {clocks.format_ms(newest.at_ms)}, found {clocks.format_ms(at_ms)}"
+            f"{backup.url}: expected a time up to {times.format_time(newest.at_ms)}, found {times.format_time(at_ms)}"
         )
     if at_ms is None and backup.damage:
-        raise DamagedError(f"{backup.damage}. For the last second before it, use --to {clocks.format_ms(newest.at_ms)}")
+        raise DamagedError(
+            f"{backup.damage}. For the last second before it, use --to {times.format_time(newest.at_ms)}"
+        )
     point = newest if at_ms is None else backup.archive.find_point_at(newest, at_ms)
     stored = volume_client.list_volume_backups(volumes.build_volumes_url(backup.url), point.cut_ms)
     while at_ms is None and (behind := volumes.find_lagging(point.volume_lsns, point.cut_ms, stored)):
         if point.sequence == newest.first or newest.at_ms - point.at_ms > 6 * SILENCE_MS:
             raise BackupError(
-                f"{backup.url}: the backup of volume {', '.join(behind)} ends at {clocks.format_ms(min(behind.values()))}, "
-                f"the rest later; choose a time with --to, such as the last one, {clocks.format_ms(newest.at_ms)}"
+                f"{backup.url}: the backup of volume {', '.join(behind)} ends at {times.format_time(min(behind.values()))}, "
+                f"the rest later; choose a time with --to, such as the last one, {times.format_time(newest.at_ms)}"
             )
         point = backup.archive.read_point(point.sequence - 1).point
     later = [volume_backup for volume_backup in stored if volume_backup.earliest_ms > point.cut_ms]
     for volume_backup in later:
         if volume_backup.volume in point.volume_lsns:
             raise BackupError(
-                f"{backup.url}: the backup of volume {volume_backup.volume} begins at {clocks.format_ms(volume_backup.earliest_ms)}; "
+                f"{backup.url}: the backup of volume {volume_backup.volume} begins at {times.format_time(volume_backup.earliest_ms)}; "
                 "choose a later time with --to"
             )
     warnings = [
-        f"volume {volume} has only the records up to {clocks.format_ms(until_ms)}"
+        f"volume {volume} has only the records up to {times.format_time(until_ms)}"
         for volume, until_ms in volumes.find_lagging(point.volume_lsns, point.cut_ms, stored).items()
     ]
     warnings += [
-        f"volume {volume_backup.volume} is left out: it begins at {clocks.format_ms(volume_backup.earliest_ms)}"
+        f"volume {volume_backup.volume} is left out: it begins at {times.format_time(volume_backup.earliest_ms)}"
         for volume_backup in later
     ]
     return RestorePlan(point, [volume_backup.volume for volume_backup in later], warnings)
@@ -275,7 +277,7 @@ async def restore(
                     progress=lambda volume, lsn, last_lsn: progress(f"volume {volume}: LSN {lsn} of {last_lsn}"),
                 )
         _remove_mark(data_dir / system_file.RESTORING_FILE)
-    at = clocks.format_ms(point.at_ms)
+    at = times.format_time(point.at_ms)
     return RestoreResult(url=backup.url, at=at, at_ms=point.at_ms, volumes=restored, warnings=plan.warnings)
 
 
@@ -433,7 +435,7 @@ async def verify(backup: Backup, progress: Progress = lambda _: None) -> Verific
     return VerificationReport(
         url=backup.url,
         points=backup.newest.sequence - backup.newest.first + 1,
-        restorable=[(clocks.format_ms(first_ms), clocks.format_ms(last_ms)) for first_ms, last_ms in ranges],
+        restorable=[(times.format_time(first_ms), times.format_time(last_ms)) for first_ms, last_ms in ranges],
         volumes=[report.volume for report in reports],
         findings=findings,
         warnings=warnings

@@ -8,6 +8,7 @@ import contextlib
 import msgspec
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus.base import BusError
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -124,7 +125,7 @@ def failing_error(database: DatabaseDefined, server: DatabaseServerReported) -> 
 def describe_unverified(primary: DatabaseServerReported) -> str:
     """Says what may have happened when a server was promoted that was not verified."""
     return (
-        f"the server that became the primary at {clocks.format_ms(primary.unverified_ms)} had not been compared with the "
+        f"the server that became the primary at {times.format_time(primary.unverified_ms)} had not been compared with the "
         "former one after the last DDL, so values that this DDL computed may have changed"
     )
 

@@ -10,6 +10,7 @@ import asyncio
 import errno
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold_functions.mysql import election
 from sixfold_functions.mysql.engine import Engine
 from sixfold_functions.mysql.errors import DatabaseError
@@ -115,7 +116,7 @@ class BlockerMonitor:
                     action="mysql.server.blocker_closed",
                     connection=str(session),
                 )
-            closed_at = clocks.format_ms(clocks.now_ms(clock) // 1000 * 1000)
+            closed_at = times.format_time(clocks.now_ms(clock), "seconds")
             member.update(blocker=f"{overdue[0]} blocked replication, and was closed at {closed_at}")
             self._shown_until_s = now_s + BLOCKER_SHOWN_S
         elif now_s >= self._shown_until_s:

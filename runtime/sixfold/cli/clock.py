@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
 from sixfold.clock_guard import ClockGuard
@@ -39,8 +39,8 @@ def confirm(
     now_ms = clocks.now_ms(clock) // 1000 * 1000
     if not yes:
         raise errors.UsageError(
-            f"the clock shows {clocks.format_ms(now_ms)}, and all keys, events and backups that are due by then would "
+            f"the clock shows {times.format_time(now_ms)}, and all keys, events and backups that are due by then would "
             "be deleted; if that time is right, and the clock was not behind when they were dated, add --yes"
         )
     ClockGuard(data_dir, clock).confirm()
-    return Result({"confirmed_at_ms": now_ms}, f"All time up to {clocks.format_ms(now_ms)} counts as passed.")
+    return Result({"confirmed_at_ms": now_ms}, f"All time up to {times.format_time(now_ms)} counts as passed.")

@@ -15,6 +15,7 @@ import typer
 from rich.text import Text
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import base, output, topics
 from sixfold.concurrency.waits import Wait
 from sixfold.errors import SixfoldError, UsageError
@@ -121,7 +122,7 @@ def _parse_since(text: str) -> str:
     """Converts --since to the time format of the logs, which sorts as text."""
     if not text:
         return ""
-    moment = clocks.to_datetime(topics.parse_time_ms(text, "--since"))
+    moment = times.to_datetime(topics.parse_time_ms(text, "--since"))
     return moment.strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 

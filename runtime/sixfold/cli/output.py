@@ -19,7 +19,7 @@ from rich.segment import Segment, Segments
 from rich.table import Column, Table
 from rich.text import Text
 
-from sixfold import bus
+from sixfold import bus, times
 from sixfold.bus import binding
 from sixfold.errors import SixfoldError, UsageError
 from sixfold_events import DecodeError, cloudevents, models
@@ -42,7 +42,7 @@ def record_to_json(record: bus.Record, registry: TypeRegistry) -> dict[str, Any]
         "id": attributes.id or f"{record.topic}-{record.partition}-{record.offset}",
         "type": attributes.type or "unknown",
         "source": attributes.source or "unknown",
-        "time": None if record.timestamp_ms < 0 else format_time(record.timestamp_ms),
+        "time": None if record.timestamp_ms < 0 else format_timestamp(record.timestamp_ms),
         "topic": record.topic,
         "partition": record.partition,
         "offset": record.offset,
@@ -91,12 +91,11 @@ def record_to_text(record: bus.Record, registry: TypeRegistry) -> Text:
     return line
 
 
-def format_time(time_ms: int) -> str:
-    """Formats a record's timestamp as RFC 3339, or as a number if that is not possible."""
-    try:
-        return cloudevents.format_rfc3339(time_ms).decode()
-    except (ValueError, OverflowError, OSError):  # after the year 9999: its producer counts in smaller units
+def format_timestamp(time_ms: int) -> str:
+    """Formats a record's timestamp with milliseconds, or as a number if it is not a time."""
+    if not times.FIRST_MS <= time_ms <= times.LAST_MS:  # its producer counts in smaller units
         return str(time_ms)
+    return times.format_time(time_ms, "milliseconds")
 
 
 def _decode_text(data: bytes) -> str:

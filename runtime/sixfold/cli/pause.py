@@ -8,8 +8,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors, released
+from sixfold import errors, released, times
 from sixfold.bus import reader
 from sixfold.catalog import Catalog
 from sixfold.cli import base, completion, functions
@@ -196,7 +195,7 @@ def _parse_target(text: str) -> rewind.Target:
             return text
     if text.isdecimal():
         return int(text)
-    return clocks.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
+    return times.to_datetime(parse_time_ms(text, "--to: expected earliest, latest, committed, an offset or a time"))
 
 
 async def _find_function(process: Process, catalog: Catalog, name: str, *, dry_run: bool) -> AnyFunction:

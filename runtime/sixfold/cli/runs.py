@@ -12,7 +12,7 @@ import typer
 from rich.table import Table
 
 from sixfold import clock as clocks
-from sixfold import errors, user_code
+from sixfold import errors, times, user_code
 from sixfold.cli import base, output, topics
 from sixfold.cli.command import Result, View, command, styled, table
 from sixfold.concurrency.waits import Wait
@@ -81,7 +81,7 @@ async def list_runs(
         "Workflow": "workflow",
         "Run": "id",
         "Status": lambda entry: _style_status(entry["status"]),
-        "Started": lambda entry: clocks.format_second(entry["started_ms"]),
+        "Started": lambda entry: times.format_time(entry["started_ms"], "seconds"),
         "Detail": lambda entry: _shorten(entry["summary"]),
     }
     views: list[View] = [table(entries, columns) if entries else "no runs" if names else "no workflow has run here"]
@@ -296,7 +296,7 @@ def _render_facts(workflow: str, info: RunInfo) -> Table:
     facts = {
         "Run": f"{workflow}/{info.id}, version {info.version}",
         "Status": styled("{}  {}", _style_status(info.status), timeline.format_summary(info)),
-        "Started": clocks.format_ms(info.started_ms),
+        "Started": times.format_optional_time(info.started_ms),
         "Restarts": info.restarts and f"{info.restarts:,} by run.again; the timeline begins at the last one",
         "Parent": info.parent and f"{info.parent.workflow}/{info.parent.run_id}",
         "Trace": info.correlation_id and f"sixfold trace {shlex.quote(info.correlation_id)}",
@@ -313,7 +313,7 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
     rows = []
     previous_day = ""
     for span in spans:
-        day, _, time = output.format_time(span.start_ms).partition("T")
+        day, _, time = output.format_timestamp(span.start_ms).partition("T")
         if day != previous_day:
             rows.append((styled("[bold]{}[/bold]", day), "", "", "", ""))
             previous_day = day
@@ -324,7 +324,7 @@ def _render_timeline(spans: Sequence[Span], clock: clocks.Clock) -> Table:
         rows.append((styled("{}", time), name, _style_status(span.status), duration, detail))
         failed = [attempt for attempt in span.attempts if attempt.error]
         for attempt in failed[-_ATTEMPTS_MAX:] if len(span.attempts) > 1 or span.end_ms is None else ():
-            time = output.format_time(attempt.start_ms).removeprefix(f"{day}T")
+            time = output.format_timestamp(attempt.start_ms).removeprefix(f"{day}T")
             duration = timeline.format_duration(attempt.end_ms - attempt.start_ms)
             name = f"  attempt {attempt.number}"
             rows.append((styled("{}", time), name, _style_status("failed"), duration, _shorten(attempt.error)))

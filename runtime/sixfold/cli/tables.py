@@ -169,8 +169,8 @@ def _render_windows(entries: Sequence[Mapping[str, Any]]) -> View:
         entries,
         {
             "Key": "key",
-            "Start": lambda entry: output.format_time(entry["start_ms"]),
-            "End": lambda entry: output.format_time(entry["end_ms"]),
+            "Start": lambda entry: output.format_timestamp(entry["start_ms"]),
+            "End": lambda entry: output.format_timestamp(entry["end_ms"]),
             "Value": _format_entry_value,
         },
     )

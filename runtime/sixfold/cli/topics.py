@@ -16,7 +16,7 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
-from sixfold import bus, released, user_code
+from sixfold import bus, released, times, user_code
 from sixfold import clock as clocks
 from sixfold import topics as required
 from sixfold.bus import has_changelogs, reader
@@ -46,9 +46,9 @@ def parse_start(text: str) -> bus.Start:
 
 
 def parse_time_ms(text: str, context: str) -> int:
-    """As `clock.parse_ms`, but returns at least 0. The message of its error begins with `context`."""
+    """As `times.parse_time`, but returns at least 0. The message of its error begins with `context`."""
     try:
-        return max(0, clocks.parse_ms(text))
+        return max(0, times.parse_time(text))
     except UsageError as error:
         raise UsageError(f"{context}: {error}") from None
 

@@ -84,7 +84,7 @@ async def _list_functions(ctx: typer.Context, process: Process) -> tuple[list[Fu
 
 async def _describe(process: Process, node: Node) -> dict[str, Any]:
     entry: dict[str, Any] = {"depth": node.depth, "kind": node.kind, "function": node.function, "detail": node.detail}
-    entry["time"] = None if node.time_ms is None else output.format_time(node.time_ms)
+    entry["time"] = None if node.time_ms is None else output.format_timestamp(node.time_ms)
     if node.kind == "run":
         entry["run_id"] = node.run_id
     elif node.record is not None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.bus.base import TopicSpec
 from sixfold.cli import topics as topic_commands
 from sixfold.dashboard import records
@@ -135,7 +134,7 @@ async def _trace(
         summary.append("The command `sixfold trace` can read for longer.")
         times_ms = [node.time_ms for node in result.nodes if node.time_ms]
         if times_ms and start_ms is None:
-            narrower = {"subject": subject, "from": clocks.format_second(max(0, min(times_ms) - _HOUR_MS))}
+            narrower = {"subject": subject, "from": times.format_time(max(0, min(times_ms) - _HOUR_MS), "seconds")}
             summary.append(link("Search from one hour before the first event", "trace", **narrower))
     tree = (
         Tree("Causes and effects", nodes) if nodes else Note("No record that was read has this key or id.", "warning")

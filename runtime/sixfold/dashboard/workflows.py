@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import get_args
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.dashboard import blocks, records
 from sixfold.dashboard.blocks import Bar, Block, Cell, Link, Note, Page, Status, Table, Time, Tone, Track, link
 from sixfold.dashboard.panel import Panel, View
@@ -122,7 +122,7 @@ async def _show_runs(view: View, workflow: client.WorkflowClient) -> Page:
 
 def _build_resume_action(view: View, workflow: client.WorkflowClient) -> blocks.Action:
     async def on_click(text: str) -> str:
-        times_ms = [clocks.parse_ms(part.strip()) for part in text.split(" to ", 1)]
+        times_ms = [times.parse_time(part.strip()) for part in text.split(" to ", 1)]
         problems = [problem async for _, problem in client.resume_failed_runs(workflow, *times_ms)]
         rejections = list(filter(None, problems))
         summary = f"{len(problems) - len(rejections):,} of {len(problems):,} failed runs continue."
@@ -252,8 +252,8 @@ def _build_track(index: int, span: Span, axis: TimeAxis, now_ms: int) -> Track:
     name = timeline.format_name(span)
     facts: dict[str, Cell] = {
         "Name": _link_to_run(span.name, span.run_id, name) if span.kind == "child" else name,
-        "From": clocks.format_ms(span.start_ms),
-        "To": clocks.format_ms(span.end_ms) if span.end_ms and span.end_ms != span.start_ms else None,
+        "From": times.format_time(span.start_ms),
+        "To": times.format_time(span.end_ms) if span.end_ms and span.end_ms != span.start_ms else None,
         "Due": Time(span.due_ms) if span.due_ms else None,
         "Event": link(span.event_id, "trace", subject=span.event_id),
         "Value": _format_value(span.data),

@@ -37,7 +37,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.declaration.window_specs import ClosedWindow, Hopping, Session, Sliding, Spec, Tumbling
 from sixfold.row_codec import RowValueError
 from sixfold.state.table import Table, TableReader, check_row_key
@@ -482,13 +482,8 @@ def _check_time(spec: Spec, at_ms: object) -> None:
 
 def _late_event_error(spec: Spec, key: str, at_ms: int, end_ms: int, progress: _Progress) -> LateEventError:
     return LateEventError(
-        f"window {spec.name!r}: the event of key {key!r} at {_format_time(at_ms)} is late. Its window ended at "
-        f"{_format_time(end_ms)}, and with grace_s={spec.grace_s:g} all windows up to "
-        f"{_format_time(progress.closed_ms)} are closed. Raise grace_s if events arrive this late. To import history, "
+        f"window {spec.name!r}: the event of key {key!r} at {times.format_time(at_ms, 'milliseconds')} is late. Its window ended at "
+        f"{times.format_time(end_ms, 'milliseconds')}, and with grace_s={spec.grace_s:g} all windows up to "
+        f"{times.format_time(progress.closed_ms, 'milliseconds')} are closed. Raise grace_s if events arrive this late. To import history, "
         "publish it in the order of its times with origin=, to empty topics, before the function first starts"
     )
-
-
-def _format_time(time_ms: int) -> str:
-    time = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC) + datetime.timedelta(milliseconds=time_ms)
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -18,7 +18,7 @@ from cryptography import exceptions, x509
 from cryptography.hazmat.primitives import serialization
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.files import private_files
 from sixfold.tls import authority, settings, trust
 from sixfold.tls.authority import KeyPair
@@ -173,14 +173,18 @@ def find_expiry_problems(chain: list[x509.Certificate], now_s: float) -> Iterato
         if problem := _describe_invalid_period(certificate, now):
             yield problem, False
         elif expires_at - now < min(EXPIRY_WARNING, lifetime / 4):
-            yield f"{_describe(certificate)} expires at {expires_at:%Y-%m-%d %H:%M} UTC", True
+            yield f"{_describe(certificate)} expires at {_format_time(expires_at)}", True
+
+
+def _format_time(moment: datetime.datetime) -> str:
+    return times.format_time(int(moment.timestamp()) * 1000)
 
 
 def _describe_invalid_period(certificate: x509.Certificate, now: datetime.datetime) -> str:
     if now > certificate.not_valid_after_utc:
-        return f"{_describe(certificate)} has expired at {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+        return f"{_describe(certificate)} has expired at {_format_time(certificate.not_valid_after_utc)}"
     if now < certificate.not_valid_before_utc:
-        return f"{_describe(certificate)} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        return f"{_describe(certificate)} is not valid before {_format_time(certificate.not_valid_before_utc)}"
     return ""
 
 

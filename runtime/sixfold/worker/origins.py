@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import origin
+from sixfold import origin, times
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Record, Rows, TopicPartition
 from sixfold.declaration.functions import AnyFunction
@@ -137,8 +137,8 @@ class OriginReader:
             action="time.unsorted",
             function=self._function.name,
             record=f"{record.topic}:{record.partition}:{record.offset}",
-            origin=clocks.format_ms(time_us // 1000),
-            handled_at=clocks.format_ms(self.floor_us // 1000),
+            origin=times.format_time(time_us // 1000),
+            handled_at=times.format_time(self.floor_us // 1000),
         )
 
     def _warn_if_future(self, record: Record) -> None:

@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.workflows import history, stored_values
 from sixfold.workflows.history import Command, Entry
 from sixfold.workflows.store import RunInfo, StoredRun
@@ -150,7 +150,9 @@ def format_waiting(info: RunInfo) -> str:
     waits = [f"signal {name}" for name in info.waiting.signals]
     for command in info.waiting.commands:
         if command.kind == "timer":
-            waits.append(f"timer until {clocks.format_second(command.due_ms)}" if command.due_ms else "a cancellation")
+            waits.append(
+                f"timer until {times.format_time(command.due_ms, 'seconds')}" if command.due_ms else "a cancellation"
+            )
         else:
             name = f"{command.name}/{command.run_id}" if command.run_id else command.name
             waits.append(f"{command.kind} {name}" + " (cancelling)" * (command.number in info.waiting.cancelling))

@@ -21,8 +21,7 @@ from tests.support.projects import LOCAL_INDEX, build_wheel, store_version
 from tests.support.shifted_clock import ShiftedClock
 from tests.support.waiting import eventually
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.bus import Bus, Cleanup, NewRecord, TopicPartition, TopicSpec, changes, open_bus, reader
 from sixfold.bus.embedded import Settings as BusSettings
 from sixfold.bus.embedded.bus import EmbeddedBus, EmbeddedExporter
@@ -306,7 +305,7 @@ async def test_the_store_shows_no_secret_and_every_damaged_object_is_noticed(sys
     verified = await restore.verify(system.open_backup())
     assert (verified.findings, verified.restorable) == (
         [],
-        [(clocks.format_ms(seconds[0]), clocks.format_ms(seconds[2]))],
+        [(times.format_time(seconds[0]), times.format_time(seconds[2]))],
     )
     points = system.objects("points")
     other = system.objects("points")[0].read_bytes()

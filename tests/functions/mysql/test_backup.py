@@ -19,7 +19,7 @@ from tests.support.pages import ROOT, Page
 from tests.support.tree import start_detached
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock
+from sixfold import clock, times
 from sixfold.bus import open_bus
 from sixfold.catalog import load_catalog
 from sixfold.files import private_files
@@ -75,7 +75,7 @@ def test_a_restore_has_what_was_committed_at_its_time_and_nothing_later(sixfold:
     def moment() -> str:
         at_ms = clock.now_ms(clock.SystemClock())
         eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms, "the clock goes on")
-        return clock.format_ms(at_ms)
+        return times.format_time(at_ms)
 
     states = [(insert_order(shop), moment())]  # before the first snapshot
     insert_order(shop, "REPEAT('confidential', 500000)")

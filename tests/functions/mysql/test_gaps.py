@@ -15,7 +15,7 @@ from tests.functions.mysql.databases import Database
 from tests.runtime.cli.commands import Sixfold
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock
+from sixfold import clock, times
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql.backup import gaps, recovery
 from sixfold_functions.mysql.errors import DatabaseError
@@ -62,8 +62,8 @@ def test_a_time_is_restorable_exactly_if_a_restore_gives_the_data_of_the_primary
                 assert (stored[-1] in gaps.filter_right(known_gaps, stored)) == (state == "right")
             expected += [state == "right"] * 10
         periods = gaps.compute_periods(known_gaps, stored, 10, 10 * END + 9)
-        times = range(10, 10 * END + 10)
-        assert [any(period.from_ms <= at_ms <= period.to_ms for period in periods) for at_ms in times] == expected
+        times_ms = range(10, 10 * END + 10)
+        assert [any(period.from_ms <= at_ms <= period.to_ms for period in periods) for at_ms in times_ms] == expected
         assert (gaps.find_open(known_gaps, stored) is None) == expected[-1]
         starts = {period.from_ms for period in periods} - {10}
         assert {snapshot.committed_ms for snapshot in gaps.find_closing(known_gaps, stored)} >= starts
@@ -130,7 +130,7 @@ def open_gap(database: Database, row_id: int | str = "DEFAULT") -> list[tuple[An
 def mark_time() -> str:
     at_ms = clock.now_ms(clock.SystemClock())
     eventually_sync(lambda: clock.now_ms(clock.SystemClock()) > at_ms + 1, "the clock goes on")
-    return clock.format_ms(at_ms)
+    return times.format_time(at_ms)
 
 
 def derive(sixfold: Sixfold, verb: str, source: Database, *args: str) -> list[tuple[Any, ...]]:
@@ -164,9 +164,11 @@ def test_a_replica_and_the_backup_get_past_a_rejected_transaction(sixfold: Sixfo
 
     status = sixfold.json("mysql", "backups", "shop")
     last_good, next_good = (
-        clock.format_ms(period[end]) for period, end in zip(status["restorable"], ("to_ms", "from_ms"), strict=True)
+        times.format_time(period[end]) for period, end in zip(status["restorable"], ("to_ms", "from_ms"), strict=True)
     )
-    assert clock.parse_ms(before) <= clock.parse_ms(last_good) < clock.parse_ms(inside) < clock.parse_ms(next_good)
+    assert (
+        times.parse_time(before) <= times.parse_time(last_good) < times.parse_time(inside) < times.parse_time(next_good)
+    )
     assert f"last good time is {last_good}, and the next one is {next_good}" in fail_to_restore(sixfold, shop, inside)
     assert [snapshot["from_primary"] for snapshot in status["snapshots"]] == [True]
     sixfold.run_ok("mysql", "delete", "shop", "--yes")
@@ -182,7 +184,7 @@ def test_without_a_replica_a_clone_and_the_check_find_the_gap(sixfold: Sixfold) 
     open_gap(solo)
     status = sixfold.json("mysql", "snapshot", "solo")
     assert (len(status["restorable"]), status["open_gap"], status["check"]["error"]) == (3, None, "")
-    assert derive(sixfold, "restore", solo, "--to", clock.format_ms(status["restorable"][1]["to_ms"])) == rows
+    assert derive(sixfold, "restore", solo, "--to", times.format_time(status["restorable"][1]["to_ms"])) == rows
 
     solo.run("CREATE TABLE secrets (id SERIAL PRIMARY KEY, body TEXT) SELECT 'confidential' AS body")
     newest = sixfold.json("mysql", "snapshot", "solo", "--from-primary")["snapshots"][-1]

@@ -12,7 +12,7 @@ from tests.functions.mysql.databases import Database
 from tests.support import trixie
 from tests.support.waiting import eventually_sync
 
-from sixfold import clock
+from sixfold import clock, times
 from sixfold_functions.mysql import versions
 from sixfold_functions.mysql.errors import VersionError
 from sixfold_functions.shared import debian
@@ -89,7 +89,7 @@ def test_a_database_and_its_backups_survive_an_upgrade_and_reject_a_downgrade(
 
         port = databases.free_port()
         access = sixfold.json(
-            "mysql", "restore", "old", "--from", "shop", "--to", clock.format_ms(before_ms), "--port", port
+            "mysql", "restore", "old", "--from", "shop", "--to", times.format_time(before_ms), "--port", port
         )
         assert Database(sixfold, access).run(QUERY) == before
         sixfold.run_ok("mysql", "delete", "old", "--yes")

@@ -21,8 +21,8 @@ from tests.simulation.writer import Writer, stabilize
 from tests.support import waiting
 from tests.support.timeouts import HANG_TIMEOUT_S
 
-from sixfold import clock, errors, publisher
 from sixfold import clock as clocks
+from sixfold import errors, publisher, times
 from sixfold_events.types.volume import VolumeBackupAdvanced, VolumeRedoBatch
 from sixfold_functions.volume import settings
 from sixfold_functions.volume.backup import uploader
@@ -186,8 +186,8 @@ async def test_a_log_deletes_trimmed_records_and_nothing_else(volume: InProcessV
 
     async with volume.writer() as writer, volume.client() as client:
         await append_batches(writer, 30)
-        moment = clock.format_ms(clocks.now_ms(CLOCK) + 1)
-        await waiting.eventually(lambda: clocks.now_ms(CLOCK) > clock.parse_ms(moment), "a later stamp")
+        moment = times.format_time(clocks.now_ms(CLOCK) + 1)
+        await waiting.eventually(lambda: clocks.now_ms(CLOCK) > times.parse_time(moment), "a later stamp")
         first_lsn = writer.durable_lsn + 1
         await append_batches(writer, 30)
         assert await floors(volume) == {0}

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import logs, output, pause, topics
 from sixfold.errors import UsageError
 
@@ -22,11 +23,12 @@ def parse_rewind_target_ms(text: str) -> int:
 
 
 PARSERS: dict[str, Callable[[str], int]] = {
-    "restore --to": clocks.parse_ms,
+    "backup restore --to, and those of mysql and volume": times.parse_time,
     "tail --from": lambda text: topics.parse_start(text).timestamp_ms,
+    "tail --until": lambda text: topics.parse_time_ms(text, "--until"),
     "trace --from": lambda text: topics.parse_time_ms(text, "--from"),
     "rewind --to": parse_rewind_target_ms,
-    "logs --since": lambda text: clocks.parse_ms(logs._parse_since(text)),
+    "logs --since": lambda text: times.parse_time(logs._parse_since(text)),
 }
 
 
@@ -44,8 +46,10 @@ def test_each_option_reads_each_printed_time_and_requires_a_zone(option: str, mo
     parse = PARSERS[option]
     with pytest.raises(UsageError, match="has no time zone"):
         parse("2026-12-29 12:00:00")
-    for format_time in (clocks.format_ms, clocks.format_second, output.format_time):
-        assert parse(format_time(TIME_MS)) == TIME_MS
+    for text in (times.format_time(TIME_MS), times.format_time(TIME_MS, "seconds"), output.format_timestamp(TIME_MS)):
+        assert text.endswith("Z")
+        assert parse(text) == TIME_MS
+    assert parse(times.format_time(TIME_MS + 7)) == TIME_MS + 7
     monkeypatch.setattr(clocks.SystemClock, "now", lambda _: TIME_MS / 1000 + 600)
     assert parse("10m") == parse("2026-12-29T07:00-05:00") == TIME_MS
 
@@ -55,3 +59,8 @@ def test_only_a_number_with_13_digits_is_a_time() -> None:
     for text in ("20261229", "202612291200", "20261229120000", str(TIME_MS // 1000)):
         with pytest.raises(UsageError):
             topics.parse_start(text)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("30s", 30), ("10m", 600), ("2h", 7200), ("7d", 604_800), ("10", None)])
+def test_a_duration_has_a_unit(text: str, seconds: int | None) -> None:
+    assert times.parse_duration(text) == seconds

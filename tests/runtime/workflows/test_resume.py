@@ -85,18 +85,18 @@ async def pay(order: Order, run: Run) -> None:
 async def test_only_the_runs_of_a_period_continue_and_none_after_a_compensation() -> None:
     BROKEN.update(["old", "new", "saga", "later"])
     async with Harness(pay) as harness:
-        times = []
+        moments = []
         for orders in (
             [Order(order_id="old")],
             [Order(order_id="new"), Order(order_id="saga", cents=0)],
             [Order(order_id="later")],
         ):
-            times.append(clocks.to_datetime(clocks.now_ms(harness.clock)))
+            moments.append(times.to_datetime(clocks.now_ms(harness.clock)))
             await harness.publish(*orders)
             await harness.advance(datetime.timedelta(hours=1))
         BROKEN.clear()
         CALLS.clear()
-        new, saga = await harness.client.resume_failed_runs(pay, since=times[1], until=times[2])
+        new, saga = await harness.client.resume_failed_runs(pay, since=moments[1], until=moments[2])
         await harness.until_idle()
         assert (new, saga.run_id, CALLS) == (("new", ""), "saga", ["new"])
         assert "after act failed, it started the step act" in saga.problem

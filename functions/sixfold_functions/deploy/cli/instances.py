@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import output
 from sixfold.cli.command import Result, command, styled, table
 from sixfold.errors import UsageError
@@ -59,7 +59,7 @@ async def instances(process: Process) -> Result:
             "tags": lambda row: " ".join(f"{key}={value}" for key, value in row["tags"].items()),
             "profile": "profile",
             "agent last seen": lambda row: (
-                clocks.format_second(row["last_seen_at_ms"]) if row["last_seen_at_ms"] else "never"
+                times.format_time(row["last_seen_at_ms"], "seconds") if row["last_seen_at_ms"] else "never"
             ),
         },
     )

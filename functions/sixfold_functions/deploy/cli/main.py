@@ -14,7 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command, table
 from sixfold.errors import SixfoldError, UsageError
@@ -232,7 +232,7 @@ async def list_(
             "status": "status",
             "what": lambda deployment: f"{deployment.application} {deployment.revision[:8]}",
             "group": "group",
-            "created": lambda deployment: clocks.format_second(deployment.created_at_ms),
+            "created": lambda deployment: times.format_time(deployment.created_at_ms, "seconds"),
             "reason": format_hint,
         },
     )

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 
 from rich.table import Table
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import Start
 from sixfold.cli import output
 from sixfold.concurrency.waits import Wait
@@ -115,7 +115,9 @@ class PendingWork:
             self._instances[change.instance] = f"{change.instance} {change.message}"
         else:
             seen_at_ms = self._seen_at_ms.get(change.instance)
-            contact = f"last seen {clocks.format_second(seen_at_ms)}" if seen_at_ms else "it has never connected"
+            contact = (
+                f"last seen {times.format_time(seen_at_ms, 'seconds')}" if seen_at_ms else "it has never connected"
+            )
             self._instances[change.instance] = f"no report from the agent of {change.instance} ({contact})"
 
     def describe(self) -> str:

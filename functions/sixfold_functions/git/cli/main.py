@@ -12,8 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.auth import credentials
 from sixfold.cli import base
 from sixfold.cli.command import Result, command, styled, table
@@ -162,7 +161,7 @@ def log(
         commits,
         {
             "commit": lambda commit: commit.commit[:12],
-            "when": lambda commit: clocks.format_second(commit.authored_at_ms),
+            "when": lambda commit: times.format_time(commit.authored_at_ms, "seconds"),
             "author": "author",
             "subject": "subject",
         },

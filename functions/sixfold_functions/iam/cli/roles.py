@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
 import json
 import re
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli.command import Result, command, styled, table
 from sixfold_functions.iam.cli import common
 from sixfold_functions.iam.cli.common import call_iam
@@ -206,17 +205,17 @@ async def revoke_sessions(ctx: typer.Context, name: NameArgument) -> Result:
 
     Example:  sixfold role revoke-sessions reader
     """
-    now = datetime.datetime.fromtimestamp(int(clocks.SystemClock().now()) + 1, datetime.UTC)
+    before = times.format_time(clocks.now_ms(clocks.SystemClock()) + 1000, "seconds")
     statement = {
         "Effect": "Deny",
         "Action": "*",
         "Resource": "*",
-        "Condition": {"DateLessThan": {"aws:TokenIssueTime": f"{now:%Y-%m-%dT%H:%M:%SZ}"}},
+        "Condition": {"DateLessThan": {"aws:TokenIssueTime": before}},
     }
     text = json.dumps({"Version": "2012-10-17", "Statement": [statement]})
     await call_iam(ctx, "put_role_policy", RoleName=name, PolicyName=REVOKE_POLICY_NAME, PolicyDocument=text)
-    summary = {"RoleName": name, "PolicyName": REVOKE_POLICY_NAME, "before": now.isoformat()}
-    return Result(summary, f"Sessions of {name} that started before {now:%H:%M:%S} UTC are revoked.")
+    summary = {"RoleName": name, "PolicyName": REVOKE_POLICY_NAME, "before": before}
+    return Result(summary, f"Sessions of {name} that started before {before} are revoked.")
 
 
 common.add_policy_commands(app, "Role")

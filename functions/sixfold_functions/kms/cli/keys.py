@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base
 from sixfold.cli.command import Markup, Result, View, command, styled, table
 from sixfold.files import private_files
@@ -83,7 +82,7 @@ async def status(process: Process) -> Result:
 
 
 def _format_time(ms: int) -> str:
-    return clocks.format_ms(ms // 1000 * 1000)
+    return times.format_optional_time(ms // 1000 * 1000)
 
 
 @command(app, "create-key")

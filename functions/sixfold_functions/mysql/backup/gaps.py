@@ -16,6 +16,7 @@ import msgspec
 import structlog
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.process import Process
 from sixfold_events.types.mysql import DatabaseGapFound
 from sixfold_functions.mysql import topics
@@ -105,7 +106,7 @@ def compute_periods(
 def describe(gap: DatabaseGapFound) -> str:
     """Says where the log stops to reproduce the primary."""
     problem = "gives other data than on the primary" if gap.differs else "cannot be applied"
-    return f"the log after {clocks.format_ms(gap.good_ms)} (transaction {gap.good}) {problem}"
+    return f"the log after {times.format_optional_time(gap.good_ms)} (transaction {gap.good}) {problem}"
 
 
 async def load(process: Process, volume: str) -> list[DatabaseGapFound]:

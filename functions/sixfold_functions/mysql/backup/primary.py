@@ -12,6 +12,7 @@ import shutil
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import reader
 from sixfold.errors import SixfoldError
 from sixfold_events import Event
@@ -294,7 +295,7 @@ class PrimarySnapshots:
         raise DatabaseError(
             f"{gaps.describe(gap)}, and no running server has the primary's files{self._recovery_problem}. Start the "
             f"former primary, or get the data up to that time with: sixfold mysql restore NEW --from "
-            f"{member.database.name} --to {clocks.format_ms(gap.good_ms)}"
+            f"{member.database.name} --to {times.format_time(gap.good_ms)}"
         )
 
 

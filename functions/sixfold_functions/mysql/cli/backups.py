@@ -10,7 +10,7 @@ import typer
 from rich.table import Table
 from rich.text import Text
 
-from sixfold import clock, errors
+from sixfold import clock, errors, times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -102,7 +102,7 @@ async def _load_backup_status(process: Process, database: DatabaseDefined) -> Ba
         snapshot_every_s=database.snapshot_every_s,
         snapshots=[
             StoredSnapshot(
-                at=clock.format_ms(stored_snapshot.committed_ms),
+                at=times.format_optional_time(stored_snapshot.committed_ms),
                 gtid=str(label.gtid),
                 from_primary=label.gtid == label.copied_at,
                 lsn=stored_snapshot.lsn,
@@ -118,7 +118,7 @@ def format_check(check: DatabaseBackupChecked | None) -> Text:
     """Says how the last check of a backup ended."""
     if check is None:
         return Text("no restore was tried yet")
-    checked_at = clock.format_ms(check.at_ms // 1000 * 1000)
+    checked_at = times.format_time(check.at_ms, "seconds")
     if check.error:
         return Text(f"the restore at {checked_at} failed: {check.error}", "red")
     return Text(
@@ -133,7 +133,7 @@ def _render_status(status: BackupStatus) -> Table:
     for index, period in enumerate(status.restorable):
         if index:
             table.add_row("gap", Text("the log does not reproduce the primary", "yellow"))
-        table.add_row("restorable", f"from {clock.format_ms(period.from_ms)} to {clock.format_ms(period.to_ms)}")
+        table.add_row("restorable", f"from {times.format_time(period.from_ms)} to {times.format_time(period.to_ms)}")
     if not status.restorable:
         table.add_row("restorable", "not yet")
     if status.open_gap:
@@ -266,7 +266,7 @@ def restore(
 
     Example:  sixfold mysql restore yesterday --from shop --to 2026-12-24T10:15:03Z
     """
-    at_ms = None if to is None else clock.parse_ms(to)
+    at_ms = None if to is None else times.parse_time(to)
     return _create_from_backup(ctx, new, source, at_ms, replicas or 0, port, shared=False)
 
 
@@ -329,7 +329,7 @@ def _create_from_backup(
                 return None
             is_verified = await _warn_if_unverified(process, database, secrets, started_ms)
             connection_info = connection_files.write(process, database, secrets)
-        at = clock.format_ms(restored.origin.at_ms)
+        at = times.format_optional_time(restored.origin.at_ms)
         origin = f"{new} has what {source.name} had at {at}" if is_verified else f"{new} has the commits up to {at}"
         return Result(connection_info, [origin, creation.render_connection_info(connection_info)])
 
@@ -394,14 +394,14 @@ async def _check_time(process: Process, source: DatabaseDefined, at_ms: int | No
         return
     if not periods[0].from_ms <= target_ms <= status.latest_ms:
         raise errors.UsageError(
-            f"expected a time from {clock.format_ms(periods[0].from_ms)} to {clock.format_ms(periods[-1].to_ms)}, which the "
-            f"backup of {source.name} covers, found {clock.format_ms(target_ms)}"
+            f"expected a time from {times.format_time(periods[0].from_ms)} to {times.format_time(periods[-1].to_ms)}, which the "
+            f"backup of {source.name} covers, found {times.format_time(target_ms)}"
         )
     last_ms = max(period.to_ms for period in periods if period.to_ms < target_ms)
-    next_times = [clock.format_ms(period.from_ms) for period in periods if period.from_ms > target_ms]
+    next_times = [times.format_time(period.from_ms) for period in periods if period.from_ms > target_ms]
     raise errors.UsageError(
-        f"expected a time that can be restored, but at {clock.format_ms(target_ms)} the log of {source.name} does not "
-        f"reproduce its primary. The last good time is {clock.format_ms(last_ms)}, and the next one is "
+        f"expected a time that can be restored, but at {times.format_time(target_ms)} the log of {source.name} does not "
+        f"reproduce its primary. The last good time is {times.format_optional_time(last_ms)}, and the next one is "
         f"{next_times[0] if next_times else 'that of the next snapshot of the primary'}. Choose one with: sixfold mysql "
         f"restore NEW --from {source.name} --to TIMESTAMP"
     )

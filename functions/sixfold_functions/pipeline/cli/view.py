@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 from rich.tree import Tree
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import output
 from sixfold.files import system_file
 from sixfold.process import Process
@@ -183,7 +183,7 @@ def render_table(executions: Sequence[ExecutionView]) -> Table:
             _format_subject(execution),
             execution.commit[:12],
             _format_status(execution.status),
-            clocks.format_second(execution.started_at_ms),
+            times.format_time(execution.started_at_ms, "seconds"),
             reason,
         )
     return output.fit(table, "commit", "for")

@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from sixfold import times
 from sixfold.errors import UsageError
 from sixfold_functions.iam.client import Caller
 from sixfold_functions.serverless.catalog import APPLICATIONS, RELEASES, Catalog
@@ -20,7 +21,6 @@ CANARY_S_MAX = 24 * 3600
 MEMORY_MB_MIN = 128
 MEMORY_MB_MAX = 10_240
 OPEN_RELEASES_MAX = 20
-_UNITS_S = {"s": 1, "m": 60, "h": 3600}
 
 
 class ConflictError(UsageError):
@@ -97,10 +97,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 def parse_duration_s(text: str) -> int:
     """Parses the duration of a canary, such as `30s`, `10m` or `2h`. Raises UsageError."""
-    match = re.fullmatch(r"([1-9][0-9]{0,5})([smh])", text)
-    if match is None or int(match[1]) * _UNITS_S[match[2]] > CANARY_S_MAX:
+    duration_s = times.parse_duration(text)
+    if not duration_s or duration_s > CANARY_S_MAX:
         raise UsageError(f"expected a canary of 1s to 24h, such as 30s or 10m, found {text[:50]!r}")
-    return int(match[1]) * _UNITS_S[match[2]]
+    return duration_s
 
 
 def derive_name(project: str, entry_point: str) -> str:

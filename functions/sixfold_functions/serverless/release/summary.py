@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import datetime
-
+from sixfold import times
 from sixfold_functions.serverless.model import SUCCESSES_MIN, Release, ReleaseState
 
 
@@ -12,8 +11,9 @@ def summarize(release: Release) -> str:
     name = release.application
     version = f"version {release.number} of {release.application}"
     stays = "no version is live" if release.previous_number is None else f"version {release.previous_number} is live"
-    ends_at = datetime.datetime.fromtimestamp((release.canary_ends_at_ms or 0) / 1000, datetime.UTC)
-    canary_end = f" until {ends_at:%H:%M:%S} UTC" if release.canary_ends_at_ms else ""
+    canary_end = (
+        f" until {times.format_time(release.canary_ends_at_ms, 'seconds')}" if release.canary_ends_at_ms else ""
+    )
     if release.canary_time.obstacle:
         canary_end = f", but this time does not count, because {release.canary_time.obstacle}"
     elif release.canary_time.missing:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import output
 from sixfold.cli.command import Markup, View, styled, table
 from sixfold_functions.serverless.client import Description, summarize
@@ -158,7 +158,7 @@ def format_application(description: Description, health: Sequence[Health]) -> li
         {
             "Version": lambda version: "$LATEST" if version.number == LATEST else version.number,
             "Alias": lambda version: _list_aliases(description, version),
-            "Created": lambda version: clocks.format_second(version.created_at_ms),
+            "Created": lambda version: times.format_time(version.created_at_ms, "seconds"),
             "By": lambda version: _shorten_arn(version.created_by),
             "Code": _format_code,
             "Memory": lambda version: f"{version.configuration.memory_mb} MB",
@@ -172,7 +172,7 @@ def format_application(description: Description, health: Sequence[Health]) -> li
     if health:
         views.append(output.fit(_build_functions_table(description, health)))
     for release in description.releases[:RELEASES_SHOWN]:
-        views.append(f"{clocks.format_second(release.started_at_ms)}  {summarize(release).splitlines()[0]}")
+        views.append(f"{times.format_time(release.started_at_ms, 'seconds')}  {summarize(release).splitlines()[0]}")
         if release.finished_at_ms is None:
             views += [f"  {_format_comparison(comparison)}" for comparison in release.comparisons]
     return views

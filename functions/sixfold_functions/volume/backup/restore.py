@@ -19,8 +19,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from sixfold import clock, errors, publisher
 from sixfold import clock as clocks
+from sixfold import errors, publisher, times
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold_events import avro
 from sixfold_events.type_registry import TypeRegistry
@@ -185,8 +185,8 @@ def find_origin(
     point = archive.find_point(target_ms)
     if not point.last_lsn and not archive.start_lsn:
         raise RestoreError(
-            f"volume {archive.volume} had no records at {clock.format_ms(target_ms)}; its first record was committed "
-            f"at {clock.format_ms(archive.first_ms)}"
+            f"volume {archive.volume} had no records at {times.format_time(target_ms)}; its first record was committed "
+            f"at {times.format_optional_time(archive.first_ms)}"
         )
     return _build_origin(archive, point, target_ms, volume=volume, shared=shared)
 
@@ -244,8 +244,12 @@ def _too_early_error(archive: Archive, at_ms: int) -> RestoreError:
     first_ms = find_earliest_ms(archive)
     return RestoreError(
         f"volume {archive.volume}: the log up to LSN {archive.pruning_lsn} is deleted, and no snapshot is as old as "
-        f"{clock.format_ms(at_ms)}; "
-        + (f"the earliest restorable time is {clock.format_ms(first_ms)}" if first_ms else "see: sixfold volume verify")
+        f"{times.format_time(at_ms)}; "
+        + (
+            f"the earliest restorable time is {times.format_optional_time(first_ms)}"
+            if first_ms
+            else "see: sixfold volume verify"
+        )
     )
 
 
@@ -272,14 +276,14 @@ def choose_time(archive: Archive, at_ms: int | None, *, or_earlier: bool = False
             raise RestoreError(
                 f"volume {archive.volume}: objects of its backup are missing, so records after LSN "
                 f"{archive.chain.last_lsn} cannot be restored; find the missing ones with: sixfold volume verify. To "
-                f"restore the state before them, use --to {clock.format_ms(latest_ms)}"
+                f"restore the state before them, use --to {times.format_optional_time(latest_ms)}"
             )
         at_ms = max(latest_ms, archive.chain.last_ms)
     elif at_ms > latest_ms:
         gap = " Objects after it are missing; find them with: sixfold volume verify" if archive.chain.after_gap else ""
         raise RestoreError(
-            f"volume {archive.volume}: {clock.format_ms(at_ms)} is later than the latest restorable time, "
-            f"{clock.format_ms(latest_ms)}.{gap}"
+            f"volume {archive.volume}: {times.format_time(at_ms)} is later than the latest restorable time, "
+            f"{times.format_optional_time(latest_ms)}.{gap}"
         )
     if archive.start_lsn and not 0 < find_earliest_ms(archive) <= at_ms:
         raise _too_early_error(archive, at_ms)

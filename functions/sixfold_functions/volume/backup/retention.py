@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from sixfold import clock
+from sixfold import times
 from sixfold_functions.volume.backup import snapshots, timeline
 from sixfold_functions.volume.backup.archive import (
     CLONES,
@@ -188,5 +188,5 @@ def _check_unneeded(archive: Archive, snapshot: Snapshot) -> None:
         ):
             raise SnapshotError(
                 f"{subject} stays, because the log before it is deleted and the backup must be restorable from "
-                f"{clock.format_ms(needed_ms)} on; delete it when a later snapshot is older than the retention"
+                f"{times.format_time(needed_ms)} on; delete it when a later snapshot is older than the retention"
             )

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher
+from sixfold import errors, publisher, times
 from sixfold.bus.base import Bus, BusError, Offsets
 from sixfold.clock_guard import ClockGuard
 from sixfold.files import object_store
@@ -95,7 +95,7 @@ class FencedError(OtherVolumeError):
     def __init__(self, archive: Archive) -> None:
         super().__init__(
             f"{archive.url}: volume {archive.volume} was restored under its own name at "
-            f"{clocks.format_ms(archive.timelines[archive.timeline].created_at_ms)}, and its backup continues from there. This is the "
+            f"{times.format_time(archive.timelines[archive.timeline].created_at_ms)}, and its backup continues from there. This is the "
             "volume from before, or another volume with that name; stop it, or use another place for it (--to URL)"
         )
 

@@ -9,8 +9,8 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
@@ -94,8 +94,8 @@ def _summarize_backup(backup: archive.Archive, now_ms: int) -> BackupSummary:
     levels = [backup_object.level for backup_object in backup.backup_objects]
     return BackupSummary(
         volume=backup.volume,
-        earliest=clock.format_ms(restore.find_earliest_ms(backup)),
-        latest=clock.format_ms(backup.latest_ms),
+        earliest=times.format_optional_time(restore.find_earliest_ms(backup)),
+        latest=times.format_optional_time(backup.latest_ms),
         latest_ms=backup.latest_ms,
         behind_s=max(now_ms - backup.latest_ms, 0) / 1000,
         last_lsn=backup.chain.last_lsn,
@@ -195,6 +195,6 @@ def _format_report(report: backup_verify.VerificationReport) -> str:
     snapshot = f" and {report.snapshots} snapshot{'s'[: report.snapshots != 1]}" if report.snapshots else ""
     summary = (
         f"{report.objects:,} objects, {report.bytes / 1e6:,.1f} MB: LSN {report.first_lsn:,} to {report.last_lsn:,}{snapshot} "
-        f"are valid{compared}; latest restorable time {clock.format_ms(report.latest_ms)}"
+        f"are valid{compared}; latest restorable time {times.format_optional_time(report.latest_ms)}"
     )
     return "\n".join([*lines, summary])

@@ -9,7 +9,7 @@ import msgspec
 import typer
 from rich.table import Column, Table
 
-from sixfold import clock, errors
+from sixfold import errors, times
 from sixfold.cli.command import Result, command
 from sixfold.concurrency.waits import Wait
 from sixfold.process import Process
@@ -76,7 +76,7 @@ async def _load_keyring(process: Process, volume: str) -> Keyring:
 
 
 def _summarize(key: VolumeKeyAdded, keyring: Keyring) -> KeySummary:
-    created_at = clock.format_ms(key.created_at_ms)
+    created_at = times.format_time(key.created_at_ms)
     return KeySummary(key_id=key.key_id, kms_key=key.kms_key, created_at=created_at, current=key == keyring.keys[-1])
 
 

@@ -10,7 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from sixfold import clock, errors
+from sixfold import errors, times
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.cli import base, output
 from sixfold.cli.command import Result, command
@@ -77,7 +77,7 @@ async def restore(
     url = backups.resolve_url(ctx, source)
     restored = await _restore_in_place(ctx, volume, to, lsn, url)
     run = "sixfold up" if volume == placement.DEFAULT_VOLUME else f"sixfold volume serve {volume}"
-    message = f"volume {volume} is back as of {clock.format_ms(restored.at_ms)}. Run it with: {run}"
+    message = f"volume {volume} is back as of {times.format_optional_time(restored.at_ms)}. Run it with: {run}"
     return Result(restored, message + await _format_kms_note(url, volume))
 
 
@@ -99,7 +99,7 @@ async def _restore_in_place(
     topics.check_name(volume)
     if lsn is not None:
         raise errors.UsageError("a volume comes back under its own name only to a time; use --to, or another name")
-    at_ms = clock.parse_ms(to) if to is not None else None
+    at_ms = times.parse_time(to) if to is not None else None
     backup = archive.Archive(object_store.open_store(url), volume)
     async with base.process(ctx) as process:
         with Wait(f"restoring volume {volume}") as wait:
@@ -181,7 +181,7 @@ async def clone(
 async def _create_from_options(
     ctx: typer.Context, new: str, to: str | None, lsn: int | None, source: str | None, volume: str, *, shared: bool
 ) -> Result:
-    at_ms = clock.parse_ms(to) if to is not None else None
+    at_ms = times.parse_time(to) if to is not None else None
     topics.check_name(new)
     if to is not None and lsn is not None:
         raise errors.UsageError("use either --to or --to-lsn")
@@ -232,7 +232,7 @@ async def _create(
             volume=new,
             source=volume,
             url=restored.origin.url,
-            at=clock.format_ms(restored.origin.at_ms),
+            at=times.format_optional_time(restored.origin.at_ms),
             at_ms=restored.origin.at_ms,
             first_lsn=restored.origin.first_lsn,
             last_lsn=restored.origin.last_lsn,

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from sixfold import clock as clocks
-from sixfold import errors, publisher
+from sixfold import errors, publisher, times
 from sixfold.bus.base import Bus
 from sixfold.cli import base
 from sixfold.cli.command import Result, command
@@ -22,8 +22,8 @@ from sixfold_functions.volume.node_client import NodeClient, NodeUnavailableErro
 from sixfold_functions.volume.protocol import placement
 from sixfold_functions.volume.writer import retention
 
-_AGE = re.compile(r"(\d{1,6})([mhd])")
-_AGE_MS = {"m": 60_000, "h": 3_600_000, "d": 24 * 3_600_000}
+_AGE_S_MIN = 60
+_AGE_S_MAX = 999_999 * 86_400
 _SIZE = re.compile(r"(\d{1,6})(MiB|GiB|TiB)")
 _SIZE_BYTES = {"MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 
@@ -74,17 +74,25 @@ def parse_options(age: str | None, size: str | None, *, forever: bool) -> tuple[
         return 0, 0
     if age is None and size is None:
         return None
-    age_ms = _parse_amount(age, _AGE, _AGE_MS, "--age", "minutes, hours or days, for example 90m, 12h or 7d")
-    return age_ms, _parse_amount(size, _SIZE, _SIZE_BYTES, "--size", "bytes, for example 512MiB, 10GiB or 1TiB")
+    return _parse_age_ms(age), _parse_size(size)
 
 
-def _parse_amount(text: str | None, pattern: re.Pattern[str], units: dict[str, int], option: str, expected: str) -> int:
+def _parse_age_ms(text: str | None) -> int:
     if text is None:
         return 0
-    match = pattern.fullmatch(text)
+    age_s = times.parse_duration(text)
+    if age_s is None or not _AGE_S_MIN <= age_s <= _AGE_S_MAX:
+        raise errors.UsageError(f"--age {text}: expected minutes, hours or days, for example 90m, 12h or 7d")
+    return age_s * 1000
+
+
+def _parse_size(text: str | None) -> int:
+    if text is None:
+        return 0
+    match = _SIZE.fullmatch(text)
     if match is None or not int(match.group(1)):
-        raise errors.UsageError(f"{option} {text}: expected {expected}")
-    return int(match.group(1)) * units[match.group(2)]
+        raise errors.UsageError(f"--size {text}: expected bytes, for example 512MiB, 10GiB or 1TiB")
+    return int(match.group(1)) * _SIZE_BYTES[match.group(2)]
 
 
 async def _retain(ctx: typer.Context, volume: str, limits: tuple[int, int] | None) -> Rule:
@@ -180,7 +188,7 @@ async def trim_log(bus: Bus, volume: str, before: str, *, registry: TypeRegistry
         if before.isdecimal():
             first_lsn = int(before)
         else:
-            first_lsn = await retention.find_first_lsn_since(client, registry, longest, clocks.parse_ms(before))
+            first_lsn = await retention.find_first_lsn_since(client, registry, longest, times.parse_time(before))
     _check_trim_lsn(volume, first_lsn, compacted_lsn + 1, commit_lsn)
     await retention.trim(bus, volume, first_lsn - 1, clock=clock)
     return Trimmed(volume=volume, first_lsn=first_lsn, records=max(first_lsn - 1 - compacted_lsn, 0))

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import structlog
 
-from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import changelog_topics, offset_metadata
 from sixfold.bus.base import PositionError, TopicPartition
 from sixfold.bus.kafka import leader_epochs, positions
@@ -112,7 +112,7 @@ def check_complete(
         return
     names = " and ".join(changelog_topics.format_topic_name(group, table) for table in behind) or "a changelog"
     raise PositionError(
-        f"{group}: expected the table changes of {clocks.format_ms(expected)} in partition "
+        f"{group}: expected the table changes of {times.format_optional_time(expected)} in partition "
         f"{evidence.partition.partition} of {names}, found only older ones or none. The changelog has lost its last "
         f"records or was deleted, while the offsets stayed. To compute the tables again: "
         f"{_format_rebuild_command(group)}. To continue without the lost changes: `sixfold rewind {group} --to "

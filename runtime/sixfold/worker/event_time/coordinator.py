@@ -11,7 +11,7 @@ from typing import Any
 import structlog
 
 from sixfold import clock as clocks
-from sixfold import errors, origin
+from sixfold import errors, origin, times
 from sixfold.bus.base import BusUnavailableError, FencedError, Record
 from sixfold.declaration.functions import AnyFunction
 from sixfold.process import Process
@@ -152,9 +152,9 @@ class TimeCoordinator:
         """Whether the clock allows records, windows, timers or deletions of rows that are not done yet."""
         mark_ms = self._read_mark_ms()
         for sequencer in self._sequencers.values():
-            times = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms(), sequencer.find_next_expiry_ms())
+            times_ms = (sequencer.find_first_record_ms(), sequencer.find_next_due_ms(), sequencer.find_next_expiry_ms())
             is_unknown = len(sequencer.windows_due_ms) < len(self._function.windows)
-            if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times):
+            if is_unknown or any(time_ms is not None and time_ms <= mark_ms for time_ms in times_ms):
                 return True
         return False
 
@@ -179,17 +179,17 @@ class TimeCoordinator:
         """Returns when the clock allows the first waiting record of each partition number, on the monotonic clock."""
         mark_ms = self._read_mark_ms()
         now_s = self._process.clock.monotonic()
-        times = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
+        times_ms = [sequencer.find_first_record_ms() for sequencer in self._sequencers.values()]
         return [
-            now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times if time_ms is not None and time_ms > mark_ms
+            now_s + (time_ms + 1 - mark_ms) / 1000 for time_ms in times_ms if time_ms is not None and time_ms > mark_ms
         ]
 
     def find_next_due_ms(self) -> int | None:
         """Returns when the clock allows the next window, timer or deletion of a row. Unknown while `is_overdue`."""
         sequencers = self._sequencers.values()
-        times = [sequencer.find_next_due_ms() for sequencer in sequencers]
-        times += [sequencer.find_next_expiry_ms() for sequencer in sequencers]
-        return min((time_ms + self.delay_ms for time_ms in times if time_ms is not None), default=None)
+        times_ms = [sequencer.find_next_due_ms() for sequencer in sequencers]
+        times_ms += [sequencer.find_next_expiry_ms() for sequencer in sequencers]
+        return min((time_ms + self.delay_ms for time_ms in times_ms if time_ms is not None), default=None)
 
     def _read_mark_ms(self) -> int:
         return clocks.now_ms(self._process.clock) - self.delay_ms
@@ -199,16 +199,16 @@ class TimeCoordinator:
         needed: list[int] = []
         for sequencer in self._sequencers.values():
             if sequencer.round is None:
-                times = [
+                times_ms = [
                     sequencer.find_first_record_ms(),
                     sequencer.find_next_due_ms(),
                     sequencer.find_next_expiry_ms(),
                 ]
                 if self._is_awaited:
-                    times.append(0)  # a downstream function needs the frontier, also without records
+                    times_ms.append(0)  # a downstream function needs the frontier, also without records
                 if any(partition.paused for partition in sequencer.partitions.values()):
-                    times.append(0)  # its unread records may be earlier than those that wait
-                needed += [max(time_ms, sequencer.mark_ms + 1) for time_ms in times if time_ms is not None]
+                    times_ms.append(0)  # its unread records may be earlier than those that wait
+                needed += [max(time_ms, sequencer.mark_ms + 1) for time_ms in times_ms if time_ms is not None]
         return min(needed, default=None)
 
     async def _run_rounds(self) -> None:
@@ -286,7 +286,7 @@ class TimeCoordinator:
                 "clock, or import history before the function first starts",
                 action="time.straggler",
                 record=f"{record.topic}:{record.partition}:{record.offset}",
-                origin=clocks.format_ms(origin.get_time_us(record.origin) // 1000),
+                origin=times.format_time(origin.get_time_us(record.origin) // 1000),
                 stragglers=self._counters.stragglers,
             )
 

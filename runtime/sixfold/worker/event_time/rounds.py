@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from sixfold import clock as clocks
+from sixfold import times
 from sixfold.bus import offset_metadata
 from sixfold.bus.base import Bus, TopicPartition
 from sixfold.concurrency.backoff import Backoff
@@ -121,5 +122,5 @@ def _describe_frontier(
             position = f"{partition.topic}:{partition.partition}"
             if not frontier_ms:
                 return f"which has not started on {position}"
-            return f"whose time in {position} stands at {clocks.format_ms(frontier_ms)}"
+            return f"whose time in {position} stands at {times.format_optional_time(frontier_ms)}"
     return ""

@@ -27,8 +27,8 @@ from tests.support.object_store import MemoryStore
 from tests.support.timeouts import HANG_TIMEOUT_S
 from tests.support.waiting import eventually
 
-from sixfold import clock, errors
 from sixfold import clock as clocks
+from sixfold import errors, times
 from sixfold.catalog import load_catalog
 from sixfold.files import object_store
 from sixfold_functions.volume.backup import archive, chain, restore_plan, uploader, verify
@@ -439,7 +439,7 @@ def test_a_backup_with_missing_objects_is_restored_only_to_an_explicit_time(numb
     del store.objects[f"default/{sorted(backup_object.name for backup_object in source.backup_objects)[number]}"]
     with pytest.raises(building.RestoreError, match=rf"records after LSN {10 * number} cannot be restored") as rejected:
         building.find_origin(source, None, volume="again")
-    at_ms = clock.parse_ms(str(rejected.value).rpartition("--to ")[2])
+    at_ms = times.parse_time(str(rejected.value).rpartition("--to ")[2])
     assert building.find_origin(source, at_ms, volume="again").last_lsn == 10 * number - 2, (
         "the last second may lack a record"
     )

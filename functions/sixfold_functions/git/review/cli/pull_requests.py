@@ -12,8 +12,7 @@ from typing import Annotated, Any
 import typer
 from rich.console import Group, RenderableType
 
-from sixfold import clock as clocks
-from sixfold import errors
+from sixfold import errors, times
 from sixfold.cli import base, output
 from sixfold.cli.command import Markup, Result, command, styled, table
 from sixfold_functions.git.review.cli import remote
@@ -145,7 +144,7 @@ def _get_state(pull: Json) -> str:
 
 
 def _format_time(time_s: float) -> str:
-    return clocks.format_second(round(time_s * 1000))
+    return times.format_time(round(time_s * 1000), "seconds")
 
 
 def _format_headline(pull: Json) -> Markup:
